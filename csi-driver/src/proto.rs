@@ -1,6 +1,6 @@
 //! The interface, generated from `proto/csi.proto`.
 
 // Generated code, which carries the comments of its source file.
-#![allow(missing_docs, clippy::all)]
+#![allow(clippy::all)]
 
 tonic::include_proto!("csi.v1");

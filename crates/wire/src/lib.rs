@@ -26,7 +26,7 @@ pub use access::{authority, credential, refusals, retirement};
 pub use cluster::{family, history, pools, reach};
 pub use encoding::{build, codec, extensions, frame, kind, level};
 pub use files::{
-    acl, allocation, async_ops, blocks, changes, leased_query, lost_tail, namespace, rate_cap, resume, squash,
+    acl, allocation, async_ops, blocks, changes, leased_query, lost_tail, namespace, rate_cap, resume, squash, touches,
 };
 pub use operations::{
     admin, encryption, events, health, hosts, launch, metadata_copy, revocations, shards, traffic, upgrade,

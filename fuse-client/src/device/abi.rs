@@ -21,7 +21,7 @@ pub const OUT_HEADER_BYTES: usize = 16;
 pub const WRITE_HEADER_BYTES: usize = IN_HEADER_BYTES + 40;
 
 macro_rules! numbers {
-    ($type:ty: $($name:ident = $value:expr),+ $(,)?) => { $(#[allow(missing_docs)] pub const $name: $type = $value;)+ };
+    ($type:ty: $($name:ident = $value:expr),+ $(,)?) => { $(pub const $name: $type = $value;)+ };
 }
 
 /// Opcodes.

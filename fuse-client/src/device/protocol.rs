@@ -67,7 +67,6 @@ pub struct NewAttributes {
 /// An operation and its arguments. Flags are those of the system calls (`O_*`, `RENAME_*`, `XATTR_*`, `FALLOC_FL_*`).
 #[derive(Debug, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-#[allow(missing_docs)] // fields repeat the system call's own words
 pub enum Operation<'a> {
     Lookup {
         name: &'a [u8],
@@ -280,7 +279,6 @@ pub fn timestamp(seconds: u64, nanos: u32) -> Timestamp {
 
 /// The arguments of `copy_file_range(2)`. The request's inode is the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub struct CopyRange {
     pub source_handle: u64,
     pub source_offset: u64,

@@ -4,11 +4,11 @@
 
 use super::cache::NameCache;
 use crate::call::{Call, CallId};
-use crate::compat::any_release;
 use crate::sink::{Calls, WaitFor};
 use holdfast_types::{FileName, InodeId, check};
 use holdfast_wire::namespace::{Mutation, Outcome};
 use holdfast_wire::open::XATTR_PREFIX;
+use holdfast_wire::touches::{Target, Touch};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a mutation changes, as far as the cache knows. The service recalls the rest.
@@ -25,55 +25,20 @@ impl Changed {
         let mut directories = Vec::new();
         let mut inodes = Vec::new();
         match mutation {
-            Mutation::Create { parent, .. } => directories.push(*parent),
-            Mutation::RemoveDirectory { .. }
-            | Mutation::RemoveFoundDirectory { .. }
-            | Mutation::Unlink { .. }
-            | Mutation::Rename { .. } => {
-                for (parent, name) in mutation.changed_entries() {
-                    directories.push(parent);
-                    inodes.extend(cache.entry(parent, name).inode());
-                }
-                if let Mutation::Unlink { open, .. } | Mutation::Rename { open, .. } = mutation {
-                    inodes.extend(open);
-                }
-            }
-            Mutation::Link { inode, parent, .. } => {
-                directories.push(*parent);
-                inodes.push(*inode);
-            }
             // A change of the open policy recalls this session's lease too, so that its opens are recorded.
-            Mutation::SetXattr { name, .. } | Mutation::RemoveXattr { name, .. } if name.starts_with(XATTR_PREFIX) => {}
-            Mutation::SetAttributes { inode, .. }
-            | Mutation::Resize { inode, .. }
-            | Mutation::Rewrite { inode, .. }
-            | Mutation::Count { inode, .. }
-            | Mutation::CommitSize { inode, .. }
-            | Mutation::SetXattr { inode, .. }
-            | Mutation::RemoveXattr { inode, .. }
-            | Mutation::SetAcl { inode, .. } => inodes.push(*inode),
-            Mutation::CommitAndClose(size) => inodes.push(size.inode),
-            Mutation::CommitSizes { sizes } => inodes.extend(sizes.iter().map(|size| size.inode)),
-            Mutation::SetAccessTimes { .. }
-            | Mutation::Reserve { .. }
-            | Mutation::ReserveAppend { .. }
-            | Mutation::FenceStrictly
-            | Mutation::HonorPageGuards
-            | Mutation::Declare(_)
-            | Mutation::Open { .. }
-            | Mutation::Guard { .. }
-            | Mutation::Close { .. }
-            | Mutation::SetLock { .. }
-            | Mutation::AsyncOps { .. }
-            | Mutation::TakeNumbers { .. }
-            | Mutation::Stage { .. }
-            | Mutation::Acquire { .. }
-            | Mutation::TakeTurn { .. }
-            | Mutation::TakeFile { .. }
-            | Mutation::Regain(_)
-            | Mutation::RegainShared(..)
-            | any_release!()
-            | Mutation::CreateUnnamed { .. } => {}
+            Mutation::SetXattr { name, .. } | Mutation::RemoveXattr { name, .. } if name.starts_with(XATTR_PREFIX) => {
+                return Self::default();
+            }
+            Mutation::Unlink { open, .. } | Mutation::Rename { open, .. } => inodes.extend(open),
+            _ => {}
+        }
+        for (target, touch) in mutation.touches() {
+            match (target, touch) {
+                (Target::Inode(parent), Touch::AddEntry(_) | Touch::RemoveEntry(_)) => directories.push(parent),
+                _ if !touch.changes_inode() => {}
+                (Target::Inode(inode), _) => inodes.push(inode),
+                (Target::Entry(parent, name), _) => inodes.extend(cache.entry(parent, name).inode()),
+            }
         }
         inodes.sort_unstable();
         inodes.dedup();

@@ -13,3 +13,4 @@ pub mod namespace;
 pub mod rate_cap;
 pub mod resume;
 pub mod squash;
+pub mod touches;

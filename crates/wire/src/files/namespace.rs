@@ -872,19 +872,6 @@ impl Mutation {
         matches!(self, Self::Link { .. } | Self::SetXattr { .. } | Self::RemoveXattr { .. } | Self::SetAcl { .. })
     }
 
-    /// The inode whose attributes it changes, if it names that by number and may be an asynchronous operation.
-    pub fn altered_inode(&self) -> Option<InodeId> {
-        match self {
-            Self::SetAttributes { inode, .. }
-            | Self::Rewrite { inode, .. }
-            | Self::Link { inode, .. }
-            | Self::SetXattr { inode, .. }
-            | Self::RemoveXattr { inode, .. }
-            | Self::SetAcl { inode, .. } => Some(*inode),
-            _ => None,
-        }
-    }
-
     /// The changes of names and attributes in it, as [`crate::rates::Resource::Changes`] counts them.
     pub fn changes(&self) -> u64 {
         match self {
@@ -903,43 +890,6 @@ impl Mutation {
             Self::SetAttributes { set, .. } => u64::from(set.size.is_none() && !set.only_clears_set_ids()),
             _ => 0,
         }
-    }
-
-    /// The entry that it removes or moves away, if it succeeds.
-    pub fn removed_entry(&self) -> Option<(InodeId, &FileName)> {
-        match self {
-            Self::Unlink { parent, name, .. }
-            | Self::RemoveDirectory { parent, name }
-            | Self::RemoveFoundDirectory { parent, name, .. }
-            | Self::Rename { from_parent: parent, from_name: name, .. } => Some((*parent, name)),
-            _ => None,
-        }
-    }
-
-    /// The entry that it adds or replaces, if it succeeds.
-    pub fn added_entry(&self) -> Option<(InodeId, &FileName)> {
-        match self {
-            Self::Create { parent, name, .. }
-            | Self::Link { parent, name, .. }
-            | Self::Rename { to_parent: parent, to_name: name, .. } => Some((*parent, name)),
-            _ => None,
-        }
-    }
-
-    /// The entry that it adds, if its program's call fails where the name exists. Such a call can take a lock, so the
-    /// mount then holds the name.
-    pub fn held_entry(&self) -> Option<(InodeId, &FileName)> {
-        let is_exclusive = match self {
-            Self::Create { node, exclusive, .. } => *exclusive && *node != NewNode::PlainFile,
-            Self::Rename { mode, .. } => mode.refuses_target(),
-            _ => true,
-        };
-        self.added_entry().filter(|_| is_exclusive)
-    }
-
-    /// The removed and the added entry.
-    pub fn changed_entries(&self) -> impl Iterator<Item = (InodeId, &FileName)> {
-        self.removed_entry().into_iter().chain(self.added_entry())
     }
 
     /// Whether it is a rename that leaves a whiteout, which release 0.1.0 cannot decode.

@@ -14,6 +14,7 @@ use crate::txn::Txn;
 use holdfast_types::{FileName, InodeId, LogIndex, SessionId, VolumeId};
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::resume::Use;
+use holdfast_wire::touches::{Target, Touch};
 use std::collections::BTreeSet;
 
 /// Stands for all inodes, which a session holds with the volume lease.
@@ -127,25 +128,24 @@ fn altered(txn: &Txn<'_>, volume: VolumeId, mutation: &Mutation) -> Applied<BTre
     let mut altered = BTreeSet::new();
     let mut added_to = BTreeSet::new();
     for part in parts(mutation) {
-        added_to.extend(part.changed_entries().map(|(parent, _)| parent));
-        match part {
-            // Readers send these too.
-            Mutation::SetAccessTimes { .. } | Mutation::Close { .. } => return Ok(altered),
-            Mutation::Reserve { inode, .. }
-            | Mutation::TakeTurn { inode, .. }
-            | Mutation::TakeFile { inode, .. }
-            | Mutation::CommitSize { inode, .. } => {
-                added_to.insert(*inode);
+        // Readers send these too.
+        if matches!(part, Mutation::SetAccessTimes { .. } | Mutation::Close { .. }) {
+            return Ok(altered);
+        }
+        // One batch may both add to an inode and alter it.
+        for (target, touch) in part.touches() {
+            let Target::Inode(inode) = target else { continue };
+            match touch {
+                Touch::AddEntry(_) | Touch::RemoveEntry(_) | Touch::Reserve | Touch::TakeTurn | Touch::Extend => {
+                    added_to.insert(inode);
+                }
+                Touch::Alter => _ = altered.insert(inode),
+                _ => {}
             }
-            Mutation::Count { inode, count } if count.freed.is_empty() => _ = added_to.insert(*inode),
-            Mutation::CommitAndClose(size) => _ = added_to.insert(size.inode),
-            Mutation::CommitSizes { sizes } => added_to.extend(sizes.iter().map(|size| size.inode)),
-            Mutation::Rename { to_parent, to_name, .. } => {
-                let moved: Option<EntryRow> = txn.get(&entry::key(volume, *to_parent, to_name))?;
-                altered.extend(moved.map(|entry| entry.inode));
-            }
-            // One batch may both add to an inode and alter it.
-            other => altered.extend(other.altered_inode()),
+        }
+        if let Mutation::Rename { to_parent, to_name, .. } = part {
+            let moved: Option<EntryRow> = txn.get(&entry::key(volume, *to_parent, to_name))?;
+            altered.extend(moved.map(|entry| entry.inode));
         }
     }
     let written = txn.written(inode::INODE).map(|key| InodeId(number_at(key, 1)));

@@ -3,7 +3,7 @@
 //! Invariant: a hold does not end with a lease. A session holds a file while it has it open for writing, locked, or open
 //! under the policy `exclusive`, and while it may have buffered changes to it.
 
-use super::conflicts::{ANY_WRITER, Target, Use, uses};
+use super::conflicts::ANY_WRITER;
 use super::queue::{MutationRequest, Sender};
 use super::table::LeaseTable;
 use super::takings::{Effect, Take};
@@ -19,6 +19,7 @@ use holdfast_wire::lease::FileUse;
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, Mutation, RenameMode};
 use holdfast_wire::open::OpenRule;
+use holdfast_wire::touches::{Target, Touch};
 
 /// The session's volume, if its changes may have to be taken from others.
 pub(super) fn shared_volume(view: &View<'_>, session: SessionId) -> Option<VolumeId> {
@@ -57,16 +58,16 @@ pub(super) fn taken_by(view: &View<'_>, request: &MutationRequest) -> Vec<Take> 
             changed.chain(removed).map(|inode| take(inode, Effect::Replay)).collect()
         }
         _ => {
-            let effect = |(target, used): (Target<'_>, Use<'_>)| {
+            let effect = |(target, used): (Target<'_>, Touch<'_>)| {
                 let effect = match used {
-                    Use::Unlink if is_refused_target(mutation, target) => return None,
-                    Use::Change | Use::Unlink | Use::RemoveDirectory => Effect::Inode,
-                    Use::OpenForWriting if request.sender == Sender::Old => Effect::OldOpen,
+                    Touch::Unlink if is_refused_target(mutation, target) => return None,
+                    _ if used.changes_inode() => Effect::Inode,
+                    Touch::OpenForWriting if request.sender == Sender::Old => Effect::OldOpen,
                     _ => return None,
                 };
                 Some(take(view.resolve(volume, target)?, effect))
             };
-            uses(mutation).into_iter().filter_map(effect).collect()
+            mutation.touches().into_iter().filter_map(effect).collect()
         }
     }
 }

@@ -13,7 +13,7 @@
 //! * A listing omits the attributes of leased inodes, so it disturbs no writer.
 
 use super::changes::{Change, Changes};
-use super::conflicts::{ANY_WRITER, FromReaders, FromWriter, Use, conflict, uses};
+use super::conflicts::{ANY_WRITER, BLOCKS_QUERIES, FromReaders, FromWriter, conflict};
 use super::cooldowns::Cooldowns;
 use super::decision::{Decision, Decisions, Visibility};
 use super::grants::Grants;
@@ -39,6 +39,7 @@ use holdfast_wire::lease::{Grant, Leased, Recall, Release, Rights, Scope};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
+use holdfast_wire::touches::Touch;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Ticks between searches for the takings of sessions that have ended, or have closed their files under a lease.
@@ -382,12 +383,13 @@ impl LeaseManager {
         let volume = view.shared_volume_of(session)?;
         let skips_children =
             matches!(mutation, Mutation::Rename { .. }) && view.config.bugs.has(InjectedBug::RenamedChildKeepsLease);
-        let (place, used) = uses(mutation)
+        let (place, used) = mutation
+            .touches()
             .into_iter()
-            .filter(|(_, used)| !(skips_children && *used == Use::Unlink))
+            .filter(|(_, used)| !(skips_children && *used == Touch::Unlink))
             .filter_map(|(target, used)| Some((Place { volume, inode: view.resolve(volume, target)? }, used)))
             .find(|(place, used)| self.is_blocked(view, request, *place, conflict(*used).writer))?;
-        if matches!(used, Use::Open | Use::OpenForWriting) && is_refused_anyway(view, session, place, mutation) {
+        if matches!(used, Touch::Open | Touch::OpenForWriting) && is_refused_anyway(view, session, place, mutation) {
             return None;
         }
         self.recall_for(view, request, place, out);
@@ -430,7 +432,7 @@ impl LeaseManager {
         }
         // These two may change nothing, but their answers grant leases.
         let mut matters = matches!(mutation, Mutation::Open { .. } | Mutation::Acquire { .. });
-        for (target, used) in uses(mutation) {
+        for (target, used) in mutation.touches() {
             let inode = || view.resolve(volume, target);
             match conflict(used).readers {
                 FromReaders::Nothing => continue,
@@ -593,8 +595,7 @@ impl LeaseManager {
     /// The inode that a query reads, if another session must release its lease before the query runs.
     pub(crate) fn query_blocker(&self, view: &View<'_>, session: SessionId, query: &Query) -> Option<Place> {
         let place = Place { volume: view.volume_of(session)?, inode: query.inode()? };
-        let rights = conflict(Use::Query).writer.rights()?;
-        check!("a query waits for a write lease", self.table.has_conflict(view, session, place, rights))
+        check!("a query waits for a write lease", self.table.has_conflict(view, session, place, BLOCKS_QUERIES))
             .then_some(place)
     }
 
@@ -857,7 +858,7 @@ fn require_lengths(view: &View<'_>, request: &MutationRequest) -> Result<(), Met
     let volume = view.volume_of(request.session).filter(|volume| view.machine().is_measuring(*volume));
     let Some(volume) = volume else { return Ok(()) };
     let Some(mutation) = request.mutation() else { return Ok(()) };
-    let files = uses(mutation).into_iter().filter(|(_, used)| conflict(*used).needs_length);
+    let files = mutation.touches().into_iter().filter(|(_, used)| conflict(*used).needs_length);
     let mut inodes = files.filter_map(|(target, _)| view.resolve(volume, target));
     inodes.try_for_each(|inode| view.machine().require_length(volume, inode))
 }

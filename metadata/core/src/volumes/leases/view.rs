@@ -1,6 +1,5 @@
 //! What the lease manager may read during one input.
 
-use super::conflicts::Target;
 use crate::api::Config;
 use crate::replica::Replica;
 use crate::tables::entry::{self, EntryRow};
@@ -10,6 +9,7 @@ use holdfast_store::Batch;
 use holdfast_types::prng::mix;
 use holdfast_types::{FileName, InodeId, Instant, SessionId, VolumeId};
 use holdfast_wire::lease::Rights;
+use holdfast_wire::touches::Target;
 
 /// An inode of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
