@@ -4,6 +4,7 @@
 
 use super::absences;
 use super::context::VolumesContext;
+use super::end_waits::EndWaits;
 use super::feeds::Feeds;
 use super::following::Following;
 use super::generations::{self, Superseded};
@@ -68,6 +69,7 @@ pub(crate) struct VolumesLead {
     numbers: UnusedNumbers,
     waiting: Waiting,
     cleaner: Cleaner,
+    end_waits: EndWaits,
     measuring: Measuring,
     following: Following,
     snapshotting: Snapshotting,
@@ -328,7 +330,7 @@ impl VolumesLead {
 
     /// Whether a reservation of this file of a session's volume waits, or is in flight.
     fn is_end_awaited(&self, cx: &VolumesContext<'_>, session: SessionId, inode: InodeId) -> bool {
-        self.cleaner.is_end_awaited(cx, session, inode)
+        self.end_waits.is_end_awaited(cx, session, inode)
             || self.leasing.manager().is_end_awaited(&view(cx), session, inode)
     }
 
@@ -442,7 +444,7 @@ impl VolumesLead {
                 self.mutation_applied(cx, MutationId { session, sequence }, change.as_deref(), may_resize, &output);
             }
             (Purpose::Mutation { again: Some(request), change, .. }, Outcome::Wait) => {
-                self.cleaner.hold(*request, cx.now);
+                self.end_waits.hold(*request, cx.now);
                 self.leasing.end_change(cx, &self.lock_waits, change.as_deref(), None);
             }
             (Purpose::Mutation { session, sequence, change, .. }, Outcome::Lost | Outcome::Wait) => {
@@ -539,7 +541,7 @@ impl VolumesLead {
             }
             _ => cx.answer_all(&waiters, &answer),
         }
-        self.cleaner.mutation_applied();
+        self.cleaner.mutation_applied(self.end_waits.has_mutations());
     }
 
     /// Runs a read, once Raft has found out whether this server still `leads`.
@@ -590,7 +592,7 @@ impl VolumesLead {
                     self.answer_query(cx, waiter, session, &query, Err(error));
                 }
                 Err(Fail::Wait) => match query {
-                    Query::AwaitTrim { inode } => self.cleaner.await_trim(waiter, session, inode),
+                    Query::AwaitTrim { inode } => self.end_waits.await_trim(waiter, session, inode),
                     Query::AwaitLock { inode, lock } => self.lock_waits.await_lock(cx, waiter, session, inode, lock),
                     Query::AwaitOpen { .. } | Query::AwaitAccess { .. } => {
                         let holders = self.open_waits.await_open(cx, waiter, session, &query);
@@ -735,9 +737,9 @@ impl VolumesLead {
         // Commands and reads in flight each get their own completion event.
         cx.pending.end_term();
         let leases = lead.leasing.manager();
-        let unproposed: BTreeSet<_> = lead.cleaner.waiting_mutations().chain(leases.waiting_mutations()).collect();
+        let unproposed: BTreeSet<_> = lead.end_waits.waiting_mutations().chain(leases.waiting_mutations()).collect();
         let held: Vec<Waiter> = unproposed.into_iter().flat_map(|key| cx.pending.end_mutation(key)).collect();
-        let reads = lead.cleaner.waiters().chain(lead.lock_waits.waiters()).chain(lead.open_waits.waiters());
+        let reads = lead.end_waits.waiters().chain(lead.lock_waits.waiters()).chain(lead.open_waits.waiters());
         let reads =
             reads.chain(lead.takes.waiters()).chain(lead.announcements.end_term(cx)).chain(lead.feeds.end_term(cx));
         let sessions = lead.waiting.waiters().chain(lead.leasing.waiters()).chain(lead.snapshotting.waiters());
@@ -751,7 +753,7 @@ impl VolumesLead {
         if !cx.liveness.is_leading() {
             return;
         }
-        self.cleaner.tick_held(cx);
+        self.end_waits.tick(cx);
         self.leasing.tick_waiting_mutations(cx, &self.lock_waits);
         self.lock_waits.tick_lock_waits(cx);
         let holders = self.open_waits.tick_open_waits(cx);
@@ -772,7 +774,7 @@ impl VolumesLead {
         kept_files::tick(cx, &mut self.leasing);
         self.waiting.tick_waiting(cx, |cx| {
             [
-                (self.cleaner.at_ends_of_files(cx), Wanted::EndOfFile),
+                (self.end_waits.holders_wanted(cx), Wanted::EndOfFile),
                 (self.lock_waits.holders_wanted(cx), Wanted::Lock),
                 (self.open_waits.openers_wanted(cx), Wanted::Open),
                 (self.leasing.table().blocking_holders(&view(cx)), Wanted::WriteLease),
@@ -794,9 +796,9 @@ impl VolumesLead {
         self.snapshotting.drive(cx, &mut self.leasing, &mut self.waiting);
         self.following.drive(cx, |family| self.snapshotting.is_sealing(family));
         self.waiting.drive_sessions(cx, &mut self.leasing);
-        self.cleaner.drive_cleaning(cx);
+        let woken = if self.cleaner.drive_cleaning(cx) { self.end_waits.wake(cx) } else { Vec::new() };
         // Leases may have been granted while they waited.
-        for request in self.cleaner.take_woken() {
+        for request in woken {
             self.leasing.submit(cx, &self.lock_waits, request);
         }
         self.recounter.drive(cx);

@@ -11,6 +11,7 @@ mod absences;
 mod adoption;
 pub(crate) mod context;
 mod deletion;
+mod end_waits;
 mod families;
 pub(crate) mod feeds;
 mod following;

@@ -32,16 +32,12 @@ use self::jobs::{Job, JobResult, Target, ask_each, purge_job, trim_job, volume_j
 use self::marker::Marker;
 use self::marks::Requests;
 use super::context::VolumesContext;
-use super::leases::{MutationId, MutationRequest};
-use super::pending::{ReadFor, Work};
+use super::pending::Work;
 use super::queues::first_rows;
 use super::surveys::{Survey, Surveys};
-use super::takeovers::Claim;
 use super::{lengths, times};
 use crate::api::ChunkFailure;
 use crate::command::{FamilyCommand, Measured, Timed, Trimmed, VolumesCommand};
-use crate::ops::{in_the_way, reserve_waits};
-use crate::replies::Waiter;
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::overwrites::Untimed;
 use crate::tables::purge::{self, PurgeRow, TrimRow};
@@ -49,16 +45,13 @@ use crate::tables::volume::DroppedRow;
 use crate::txn::{Txn, decode};
 use holdfast_store::Batch;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
-use holdfast_types::{
-    ChunkKey, GroupId, GroupRange, InjectedBug, InodeId, Instant, SessionId, SetId, SnapshotNumber, VolumeId,
-};
+use holdfast_types::{ChunkKey, GroupId, GroupRange, InjectedBug, SetId, SnapshotNumber, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use holdfast_wire::family::Held as HeldSpace;
 use holdfast_wire::family::branch;
 use holdfast_wire::level::Feature;
 use holdfast_wire::loss::{ACCEPTED_MAX, Marks};
 use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::namespace::Query;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
@@ -69,14 +62,7 @@ const WEIGHT_MAX: usize = 4096;
 /// With more jobs than this, purges do not wait for a tick.
 const BACKLOG_JOBS: usize = 64;
 
-/// A reservation or a truncation that waits for a trim, or for another session's reservation to end.
-#[derive(Debug)]
-struct Held {
-    request: MutationRequest,
-    since: Instant,
-}
-
-/// The leader's state of chunk removal, and the requests that wait for it.
+/// The leader's state of chunk removal.
 #[derive(Debug, Default)]
 pub(super) struct Cleaner {
     jobs: BTreeMap<Target, Job>,
@@ -95,10 +81,6 @@ pub(super) struct Cleaner {
     look: bool,
     unscanned: Unscanned,
     reports_only_purges: bool,
-    held: Vec<Held>,
-    /// Those whose wait has just ended.
-    woken: Vec<MutationRequest>,
-    held_reads: Vec<(Waiter, SessionId, InodeId)>,
 }
 
 /// Which queues may have rows that have no job yet.
@@ -157,50 +139,20 @@ impl Cleaner {
     }
 
     /// Handles an applied mutation, which may have released a reservation that another one waits for.
-    pub(super) fn mutation_applied(&mut self) {
-        self.look |= !self.held.is_empty() || self.marker.watches_tails();
+    pub(super) fn mutation_applied(&mut self, is_end_awaited: bool) {
+        self.look |= is_end_awaited || self.marker.watches_tails();
     }
 
-    /// Queues a mutation that has to wait.
-    pub(super) fn hold(&mut self, request: MutationRequest, since: Instant) {
-        self.held.push(Held { request, since });
-    }
-
-    /// The mutations to submit again after [`Self::drive_cleaning`], in the order of their arrival.
-    pub(super) fn take_woken(&mut self) -> Vec<MutationRequest> {
-        std::mem::take(&mut self.woken)
-    }
-
-    /// Queues a read until a file's trim is done.
-    pub(super) fn await_trim(&mut self, waiter: Waiter, session: SessionId, inode: InodeId) {
-        self.held_reads.push((waiter, session, inode));
-    }
-
-    /// The waiting mutations.
-    pub(super) fn waiting_mutations(&self) -> impl Iterator<Item = MutationId> + '_ {
-        self.held.iter().map(|held| held.request.key())
-    }
-
-    /// Whether a reservation of this file of a session's volume waits, or is in flight.
-    pub(super) fn is_end_awaited(&self, cx: &VolumesContext<'_>, session: SessionId, inode: InodeId) -> bool {
-        let volume_of = |session| cx.volumes.machine.sessions().get(&session).map(|row| row.volume);
-        let mut requests = self.held.iter().map(|held| &held.request).chain(cx.pending.at_ends_of_files());
-        requests.any(|request| request.reserves() == Some(inode) && volume_of(request.session) == volume_of(session))
-    }
-
-    /// The waiting reads.
-    pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
-        self.held_reads.iter().map(|(waiter, ..)| *waiter)
-    }
-
-    /// Starts what can be started, and commits what is done.
-    pub(super) fn drive_cleaning(&mut self, cx: &mut VolumesContext<'_>) {
+    /// Starts what can be started, and commits what is done. Returns whether the requests that wait for the ends of files
+    /// should look again.
+    pub(super) fn drive_cleaning(&mut self, cx: &mut VolumesContext<'_>) -> bool {
         if !std::mem::take(&mut self.look) {
-            return;
+            return false;
         }
         if self.dispatcher.sequences_left(cx) == 0 {
             // The next term has new sequences, whichever server leads it.
-            return cx.volumes.step_down();
+            cx.volumes.step_down();
+            return false;
         }
         let ticked = std::mem::take(&mut self.ticked);
         drive_dropping(cx);
@@ -228,7 +180,14 @@ impl Cleaner {
                 cx.forward_lead(term);
             }
         }
-        self.report_done(cx, ticked);
+        if cx.pending.is_busy(Work::Cleaned) {
+            return false;
+        }
+        let has_report = self.done.keys().next().is_some_and(|target| ticked || target.is_waited_for());
+        if has_report {
+            self.report_done(cx);
+        }
+        !has_report
     }
 
     /// Starts to turn given-up blocks into holes, once the marks before them are stored.
@@ -489,13 +448,7 @@ impl Cleaner {
         }
     }
 
-    fn report_done(&mut self, cx: &mut VolumesContext<'_>, ticked: bool) {
-        if cx.pending.is_busy(Work::Cleaned) {
-            return;
-        }
-        if !self.done.keys().next().is_some_and(|target| ticked || target.is_waited_for()) {
-            return self.wake_held(cx);
-        }
+    fn report_done(&mut self, cx: &mut VolumesContext<'_>) {
         let done = std::mem::take(&mut self.done);
         self.reported = done.keys().copied().collect();
         self.reports_only_purges = done.keys().all(|target| matches!(target, Target::Purge(..)));
@@ -551,71 +504,6 @@ impl Cleaner {
             command = VolumesCommand::Timed { files: timed, rest: Box::new(command) };
         }
         cx.propose_own(Work::Cleaned, command);
-    }
-
-    /// Retries the requests whose trim has finished or whose conflicting reservation has ended.
-    fn wake_held(&mut self, cx: &mut VolumesContext<'_>) {
-        if self.held.is_empty() && self.held_reads.is_empty() {
-            return;
-        }
-        let nothing = Batch::new();
-        let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
-        let sessions = cx.volumes.machine.sessions();
-        let trimming = |session: SessionId, inode: InodeId| {
-            let volume = sessions.get(&session).map(|row| row.volume);
-            volume.is_some_and(|volume| txn.get_raw(&purge::trim(volume, inode)).is_ok_and(|row| row.is_some()))
-        };
-        let waits = |session: SessionId, inode: InodeId| {
-            let Some(row) = sessions.get(&session) else { return false };
-            let file: Option<InodeRow> = txn.get(&inode::key(row.volume, inode)).unwrap_or_default();
-            file.is_some_and(|file| reserve_waits(&file, session, row.lease.rights()))
-        };
-        let (kept, ready): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held)
-            .into_iter()
-            .partition(|held| held.request.needs_ends_of().into_iter().any(|inode| waits(held.request.session, inode)));
-        let (kept_reads, reads): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held_reads)
-            .into_iter()
-            .partition(|(_, session, inode)| trimming(*session, *inode));
-        self.held = kept;
-        self.held_reads = kept_reads;
-        self.woken.extend(ready.into_iter().map(|held| held.request));
-        for (waiter, session, inode) in reads {
-            cx.read(ReadFor::Query(waiter, session, Query::AwaitTrim { inode }));
-        }
-    }
-
-    /// Refuses held reads and aborts held mutations that have reached their deadline.
-    pub(super) fn tick_held(&mut self, cx: &mut VolumesContext<'_>) {
-        let now = cx.now;
-        let (due, kept): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.held_reads).into_iter().partition(|(waiter, ..)| waiter.is_due(now));
-        self.held_reads = kept;
-        for (waiter, ..) in due {
-            let reason = "truncated data is still being removed".into();
-            cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
-        }
-        let (late, kept): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.held).into_iter().partition(|held| cx.is_due(held.request.key()));
-        self.held = kept;
-        for held in late {
-            cx.abort(held.request.command);
-        }
-    }
-
-    /// The sessions whose reservations block another session's.
-    pub(super) fn at_ends_of_files(&self, cx: &VolumesContext<'_>) -> Vec<(SessionId, Claim)> {
-        let nothing = Batch::new();
-        let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
-        let sessions = cx.volumes.machine.sessions();
-        let waited_for = |(Held { request, since }, inode): (&Held, InodeId)| {
-            let volume = sessions.get(&request.session)?.volume;
-            let file: Option<InodeRow> = txn.get(&inode::key(volume, inode)).unwrap_or_default();
-            let claim = (request.session, *since);
-            Some(in_the_way(&file?, request.session).map(|holder| (holder, claim)).collect::<Vec<_>>())
-        };
-        let ends =
-            self.held.iter().flat_map(|held| held.request.needs_ends_of().into_iter().map(move |inode| (held, inode)));
-        ends.filter_map(waited_for).flatten().collect()
     }
 }
 
