@@ -254,10 +254,12 @@ fn dependencies_follow_the_arrows() {
 }
 
 #[test]
-fn the_released_binary_has_no_injected_bugs_or_faults() {
+fn the_released_binary_has_no_injected_bugs_faults_or_fakes() {
     let features = |package| cargo(&["tree", "--package", package, "--edges=normal", "--format={p} {f}"]);
     let released = features("holdfast");
-    assert!(!released.contains("injected-bugs") && !released.contains("holdfast-faults"), "{released}");
+    for of_tests in ["injected-bugs", "holdfast-faults", "memory-disk", "fake-cluster"] {
+        assert!(!released.contains(of_tests), "{of_tests} is in {released}");
+    }
     assert!(features("holdfast-simulation").contains("injected-bugs"));
 }
 

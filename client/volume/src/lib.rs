@@ -7,7 +7,7 @@
 //! * [`Mounts`] mounts volumes on this host. Each mount is a separate process that outlives the plugin, and with
 //!   [`Launcher`] also the plugin's cgroup or container.
 //! * [`listen`] binds the socket on which a plugin serves its orchestrator.
-//! * [`Cluster`] is the interface to the cluster: [`holdfast_client::Cluster`] in production, [`fake::FakeCluster`] in
+//! * [`Cluster`] is the interface to the cluster: [`holdfast_client::Cluster`] in production, `fake::FakeCluster` in
 //!   tests.
 //!
 //! All state is in the volume's labels, which the metadata service stores and changes by compare-and-set. A plugin has
@@ -29,6 +29,7 @@ mod condition;
 mod copies;
 mod errands;
 mod error;
+#[cfg(any(test, feature = "fake-cluster"))]
 pub mod fake;
 mod ledger;
 mod lifecycle;

@@ -3,7 +3,7 @@
 //! * [`log`]: checksummed records in preallocated, recycled segments, with group commit and recovery.
 //! * [`disk`]: a trait for one directory of files, so that tests can substitute a simulated disk.
 //! * [`directory`]: the real disk. [`io_backend`] decides whether it uses io_uring.
-//! * [`memory`]: the simulated disk. It tracks which data is durable, and can lose power at any call.
+//! * `memory`: the simulated disk, in test builds only. It tracks which data is durable, and can lose power at any call.
 //! * [`private`]: keeps a data directory unreadable to other local users.
 //! * [`volatile`]: recognizes a data directory that a power cut erases.
 //!
@@ -15,6 +15,7 @@ pub mod directory;
 pub mod disk;
 pub mod io_backend;
 pub mod log;
+#[cfg(any(test, feature = "memory-disk"))]
 pub mod memory;
 pub mod private;
 mod refusal;
@@ -27,5 +28,6 @@ pub use disk::{Disk, DiskFile, Space};
 pub use holdfast_buffers::{Buffer, Buffers};
 pub use io_backend::{IoBackend, IoChoice, IoUnavailable};
 pub use log::{Journal, JournalConfig, JournalError, Position, ReplayError, Usage};
+#[cfg(any(test, feature = "memory-disk"))]
 pub use memory::MemoryDisk;
 pub use uring::reads::{Part, ReadId, ReadRing};
