@@ -1,10 +1,10 @@
-//! Invariant checks for simulators and tests: within a core ([`check`]) and across a group ([`replicas_equal`]).
+//! Invariant checks for simulators and tests: within a core ([`check`]) and across a group ([`one_primary`]).
 //!
 //! The cost of [`check`] is proportional to the pending work.
 
 use crate::group::{Group, Role};
 use crate::node::StorageCore;
-use holdfast_types::{ChunkKey, Epoch, GroupId, InjectedBug, MemberId, OpNumber};
+use holdfast_types::{Epoch, GroupId, InjectedBug, MemberId, OpNumber};
 use std::collections::BTreeMap;
 
 /// Asserts the invariants of one core between two steps.
@@ -98,31 +98,6 @@ pub fn one_primary<'a>(cores: impl Iterator<Item = &'a StorageCore>) -> Result<(
             && let Some(other) = serving.insert((*id, epoch), member)
         {
             return Err(format!("{id} is served in {epoch} by {other} and {member}"));
-        }
-    }
-    Ok(())
-}
-
-/// Checks that all members hold the same chunks and bytes. Call it with no operation pending, and pass each member's
-/// durable chunks without the empty ones.
-///
-/// # Errors
-/// Names the first difference.
-pub fn replicas_equal(group: GroupId, held: Vec<(MemberId, BTreeMap<ChunkKey, Vec<u8>>)>) -> Result<(), String> {
-    let mut members = held.into_iter();
-    let Some((first, want)) = members.next() else { return Ok(()) };
-    for (member, have) in members {
-        for chunk in want.keys().chain(have.keys()) {
-            let a = want.get(chunk);
-            let b = have.get(chunk);
-            if a != b {
-                let length = |content: Option<&Vec<u8>>| content.map_or(0, Vec::len);
-                return Err(format!(
-                    "{group} {chunk}: {first} has {} bytes, {member} {}, and they differ",
-                    length(a),
-                    length(b)
-                ));
-            }
         }
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use super::World;
 use crate::tests::client::Client;
-use holdfast_types::{ChunkKey, GroupId};
+use holdfast_types::{ChunkKey, GroupId, MemberId};
 
 impl World {
     /// Checks that every in-sync member durably holds the change that was just acknowledged.
@@ -63,8 +63,13 @@ impl World {
     pub(crate) fn check_replicas(&self) {
         for (index, view) in self.authority.map.views.iter().enumerate() {
             let group = GroupId(index as u32);
-            let held = view.in_sync.iter().map(|m| (*m, self.nodes[m.node.0 as usize - 1].store.chunks(group)));
-            crate::invariants::replicas_equal(group, held.collect()).expect("replicas are equal");
+            let chunks = |member: &MemberId| self.nodes[member.node.0 as usize - 1].store.chunks(group);
+            for [one, other] in view.in_sync.array_windows() {
+                let (ours, theirs) = (chunks(one), chunks(other));
+                for chunk in ours.keys().chain(theirs.keys()) {
+                    assert!(ours.get(chunk) == theirs.get(chunk), "{group} {chunk} differs on {one} and {other}");
+                }
+            }
             for client in &self.clients {
                 for (chunk, want) in client.contents(group) {
                     let have = self.nodes[view.primary.node.0 as usize - 1].store.content(group, chunk);
