@@ -29,7 +29,7 @@ impl MountHealth {
         registry.register("holdfast_client_io_uring_queues", help, queues);
         Callers::host().register(registry);
         let activity = Source {
-            volume: options.volume.clone(),
+            volume: options.config.volume.clone(),
             recorder: Arc::new(Recorder::new(options.traces.clone())),
             metrics: options.metrics.clone(),
             waits: options.waits.subscribe(),

@@ -130,7 +130,7 @@ async fn mount_or_go_on(
     }
     let record = open_record(&config, keeper.clone()).await;
     let (mut options, mut registry, invalidator) = mount_options(&config);
-    options.predecessors = record.as_deref().map(SessionRecord::predecessors).unwrap_or_default();
+    options.config.predecessors = record.as_deref().map(SessionRecord::predecessors).unwrap_or_default();
     let health = Arc::new(MountHealth::new(&options, &mut registry));
     let address = config.options.telemetry.as_deref().unwrap_or(http::ADDRESS_DEFAULT);
     let endpoint = http::serve(address, registry, health.clone()).await?;
@@ -209,9 +209,9 @@ async fn choose_tree(config: &Config, fs: &Shared<Client>, journal: Option<&Arc<
 fn show_snapshots(config: &Config, fs: &Shared<Client>, root: InodeId, store: Option<Arc<Store>>) {
     let client = ClientRecord { exclusive: false, instance_generation: Default::default(), ..config.client_record() };
     let mut options = MountOptions::new(config.volume.clone(), client);
-    options.soft = config.options.soft;
-    options.read_cache_bytes = config.options.cache_bytes;
-    options.zone.clone_from(&config.options.zone);
+    options.config.soft = config.options.soft;
+    options.config.read_cache_bytes = config.options.cache_bytes.unwrap_or(options.config.read_cache_bytes);
+    options.config.zone.clone_from(&config.options.zone);
     let weak = Arc::downgrade(fs);
     let on_doubt = move |name: &FileName| {
         let name = name.clone();
@@ -288,9 +288,9 @@ async fn connect(
                 warn_if_not_writable(config, is_snapshot);
                 return Ok((client, notices, store));
             }
-            Err(error) if !options.read_only && snapshot::is_read_only_refusal(&error) => {
+            Err(error) if !options.config.read_only && snapshot::is_read_only_refusal(&error) => {
                 is_snapshot = true;
-                options.read_only = true;
+                options.config.read_only = true;
                 config.options.read_only = true;
             }
             Err(source) => return Err(Error::Attach { volume: config.volume.clone(), source }),
@@ -324,7 +324,7 @@ async fn go_on(
     config.options.read_only |= snapshot::is_recorded(&earlier.store);
     let (mut options, mut registry, invalidator) = mount_options(&config);
     options.journal = Some(earlier.store.clone());
-    options.follows_crash = keeper.failed();
+    options.config.follows_crash = keeper.failed();
     let health = Arc::new(MountHealth::new(&options, &mut registry));
     // Reuse the previous address if it is still free, so that scrapers notice nothing.
     let address = earlier.telemetry.clone().unwrap_or_else(|| http::OFF.into());
@@ -438,22 +438,25 @@ fn mount_options(config: &Config) -> (MountOptions, Registry, Arc<KernelInvalida
     let slow = config.options.slow_operation.unwrap_or(SLOW_OPERATION);
     let mut options = MountOptions::new(config.volume.clone(), config.client_record());
     options.metrics = Arc::new(Metrics::register(&mut registry, slow));
-    options.read_only = config.options.read_only;
-    options.soft = config.options.soft;
-    options.write_buffer_bytes = config.options.write_buffer_bytes;
-    options.read_cache_bytes = config.options.cache_bytes;
-    options.writeback_delay = Some(config.options.delay_of_each_cache());
-    options.kernel_write_back = config.options.writeback_cache;
-    options.relatime = config.options.relatime;
-    options.zone.clone_from(&config.options.zone);
     options.disk_cache = config.options.disk_cache_settings().and_then(|settings| {
         let started = DiskCache::start(settings, config.cluster.cluster, &mut registry);
         started.inspect_err(|error| tracing::error!(%error, "no disk cache: cannot start a thread")).ok().map(Arc::new)
     });
-    options.dirsync = config.options.dirsync;
-    options.flush_on_close = config.options.flush_on_close == Some(true);
-    options.strict_fence = config.options.strict_fence;
-    options.block_when_over = config.options.on_lost == OnLost::Block;
+    let (given, core) = (&config.options, &mut options.config);
+    core.read_only = given.read_only;
+    core.soft = given.soft;
+    core.write_buffer_bytes = given.write_buffer_bytes.unwrap_or(core.write_buffer_bytes);
+    core.read_cache_bytes = given.cache_bytes.unwrap_or(core.read_cache_bytes);
+    core.writeback_delay = given.delay_of_each_cache();
+    core.kernel_write_back = given.writeback_cache;
+    core.relatime = given.relatime;
+    core.zone.clone_from(&given.zone);
+    if given.dirsync {
+        core.async_ops_max = 0;
+    }
+    core.flush_on_close = given.flush_on_close == Some(true);
+    core.strict_fence = given.strict_fence;
+    core.block_when_over = given.on_lost == OnLost::Block;
     let invalidator = Arc::new(KernelInvalidator::default());
     options.invalidator = Some(invalidator.clone());
     (options, registry, invalidator)

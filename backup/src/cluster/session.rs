@@ -90,14 +90,12 @@ impl Session {
             exclusive: !read_only,
             ..record
         };
-        let options = MountOptions {
-            read_only,
-            relatime: false,
-            soft: Some(CALL_TIMEOUT),
-            metadata_cache_entries: Some(CACHED_NAMES),
-            write_buffer_bytes: Some(WRITE_BUFFER_BYTES),
-            ..MountOptions::new(name, record)
-        };
+        let mut options = MountOptions::new(name, record);
+        options.config.read_only = read_only;
+        options.config.relatime = false;
+        options.config.soft = Some(CALL_TIMEOUT);
+        options.config.metadata_cache_entries = CACHED_NAMES;
+        options.config.write_buffer_bytes = WRITE_BUFFER_BYTES;
         let connected = tokio::time::timeout(CALL_TIMEOUT, Client::connect(file, options)).await;
         let (client, notices) = connected.map_err(|_| MountError::Client(ClientError::TimedOut))??;
         let watcher = tokio::spawn(watch(client.clone(), notices));

@@ -62,8 +62,8 @@ impl Browsing {
     /// [`ClientError::Refused`] if the snapshot is no longer shown, or the mount has changed its session.
     pub async fn open(&self, snapshot: VolumeId, mut options: MountOptions) -> Result<(Client, Notices), ClientError> {
         let parent = self.session().await?;
-        options.read_only = true;
-        options.client.instance = browsing::instance(parent);
+        options.config.read_only = true;
+        options.config.client.instance = browsing::instance(parent);
         match self.parent.connect_browser(Browse { parent, snapshot }, options).await {
             Ok(connected) => Ok(connected),
             Err(MountError::Client(error)) => Err(error),

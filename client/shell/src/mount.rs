@@ -387,7 +387,7 @@ impl Client {
         self.shared.step(self.shared.lock(), Input::Stopping);
     }
 
-    /// Makes each later `close` and namespace change durable when it returns, as [`MountOptions::flush_on_close`] does.
+    /// Makes each later `close` and namespace change durable when it returns, as [`Config::flush_on_close`] does.
     pub fn flush_on_close(&self) {
         self.shared.step(self.shared.lock(), Input::FlushOnClose);
     }

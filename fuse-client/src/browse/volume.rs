@@ -46,10 +46,10 @@ impl SnapshotVolume {
     /// `on_doubt` gets the name of a snapshot that may just have gone, and must not block. Needs a tokio runtime.
     pub fn new(parent: Client, settings: Settings, on_doubt: impl Fn(&FileName) + Send + Sync + 'static) -> Self {
         let Settings { root, mut options, store } = settings;
-        let soft = options.soft.take();
-        options.relatime = false;
-        options.read_cache_bytes = Some(options.read_cache_bytes.unwrap_or(u64::MAX).min(READ_CACHE_BYTES));
-        options.metadata_cache_entries = Some(METADATA_CACHE_ENTRIES);
+        let soft = options.config.soft.take();
+        options.config.relatime = false;
+        options.config.read_cache_bytes = options.config.read_cache_bytes.min(READ_CACHE_BYTES);
+        options.config.metadata_cache_entries = METADATA_CACHE_ENTRIES;
         let browsing = Arc::new(Browsing::of(parent));
         let catalog = Catalog::new(store);
         if catalog.is_used() {
