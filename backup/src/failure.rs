@@ -1,7 +1,9 @@
 //! What a failed request to a store means: whether it may pass, and what to tell the operator.
 //!
-//! `object_store` has the server's status and answer only in its messages. [`Failure::of`] alone reads them.
+//! Invariant: whether a failure may pass follows from the error's type, and from the status and the error code of the
+//! server's answer. The wording of a library's message chooses at most a remedy.
 
+use object_store::RetryError;
 use object_store::client::HttpError;
 use std::error::Error;
 use std::fmt;
@@ -52,16 +54,17 @@ impl Failure {
     /// Classifies an error of a store.
     pub fn of(error: &(dyn Error + 'static)) -> Self {
         let causes = || std::iter::successors(Some(error), |error| (*error).source());
-        let text = error.to_string();
         let root = causes().last().unwrap_or(error).to_string();
-        let between = |open: &str, close: &str| Some(text.split_once(open)?.1.split_once(close)?.0);
-        let status = text.split_once("status code: ").and_then(|(_, rest)| rest.get(..3)?.parse().ok());
+        let request = causes().find_map(|cause| cause.downcast_ref::<RetryError>());
+        let status = request.and_then(RetryError::status).map(u16::from);
+        let answer = request.and_then(RetryError::body).unwrap_or_default();
+        let between = |open: &str, close: &str| Some(answer.split_once(open)?.1.split_once(close)?.0);
         let code = between("<Code>", "</Code>").unwrap_or_default();
         let is_silence = causes().any(|cause| cause.is::<Silence>());
         let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
         let is_disk_full = causes().any(|cause| cause.downcast_ref().is_some_and(is_full));
         // Garage calls it `AccessDenied`, and only its message tells it from bad keys.
-        let is_over_quota = code.contains("QuotaExceeded") || text.contains("quota is reached");
+        let is_over_quota = code.contains("QuotaExceeded") || answer.contains("quota is reached");
         let remedy = match code {
             "NoSuchBucket" => Some(Remedy::CreateBucket),
             "AuthorizationHeaderMalformed" | "PermanentRedirect" => Some(Remedy::SetRegion),
@@ -72,10 +75,10 @@ impl Failure {
             _ if is_over_quota => None,
             _ if root.contains("No CA certificates") || root.contains("UnknownIssuer") => Some(Remedy::TrustAuthority),
             _ if root.contains("incorrectly configured region") => Some(Remedy::SetRegion),
-            _ if code.contains("AccessKey") || code.contains("Signature") || root.contains("status code: 403") => {
+            _ if code.contains("AccessKey") || code.contains("Signature") || status == Some(403) => {
                 Some(Remedy::CheckCredentials)
             }
-            _ if text.contains("error sending request") || is_silence => Some(Remedy::CheckEndpoint),
+            _ if error.to_string().contains("error sending request") || is_silence => Some(Remedy::CheckEndpoint),
             _ => None,
         };
         let cause = match between("<Message>", "</Message>") {
@@ -85,7 +88,7 @@ impl Failure {
         };
         Self {
             status,
-            is_request_timeout: text.contains("<Code>RequestTimeout</Code>"),
+            is_request_timeout: code == "RequestTimeout",
             is_of_transport: is_silence || causes().any(|cause| cause.is::<HttpError>()),
             lacks_space: is_disk_full || status == Some(507) || is_over_quota,
             cause: cause.chars().take(CAUSE_CHARS_MAX).collect(),
@@ -188,10 +191,56 @@ impl Remedy {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures_util::FutureExt;
+    use futures_util::future::BoxFuture;
+    use object_store::aws::AmazonS3Builder;
+    use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpResponse, HttpService};
+    use object_store::{ClientOptions, GetOptions, ObjectStore, RetryConfig};
+
+    /// Takes the place of the network, and gives every request the same status and body.
+    #[derive(Clone, Debug)]
+    struct Refusing(u16, String);
+
+    impl HttpConnector for Refusing {
+        fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+            Ok(HttpClient::new(self.clone()))
+        }
+    }
+
+    impl HttpService for Refusing {
+        fn call<'own, 'future>(&'own self, _: HttpRequest) -> BoxFuture<'future, Result<HttpResponse, HttpError>>
+        where
+            'own: 'future,
+            Self: 'future,
+        {
+            let mut response = HttpResponse::new(self.1.clone().into());
+            *response.status_mut() = self.0.try_into().unwrap();
+            std::future::ready(Ok(response)).boxed()
+        }
+    }
+
+    fn refusal(status: u16, code: &str, message: &str) -> Failure {
+        let body = format!("<Error><Code>{code}</Code><Message>{message}</Message><Token>secret</Token></Error>");
+        let store = AmazonS3Builder::new()
+            .with_bucket_name("bucket")
+            .with_access_key_id("id")
+            .with_secret_access_key("key")
+            .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
+            .with_http_connector(Refusing(status, body))
+            .build()
+            .unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        Failure::of(&runtime.block_on(store.get_opts(&"object".into(), GetOptions::new())).unwrap_err())
+    }
 
     fn answer(status: u16, code: &str) -> Failure {
-        let body = format!("<Error><Code>{code}</Code><Message>no</Message><Token>secret</Token></Error>");
-        Failure::of(&io::Error::other(format!("Server returned non-2xx status code: {status} Refused: {body}")))
+        refusal(status, code, "no")
+    }
+
+    #[test]
+    fn a_message_that_looks_like_an_answer_causes_no_retry() {
+        let failure = Failure::of(&io::Error::other("cannot open /status code: 503"));
+        assert!(failure.status().is_none() && !failure.may_pass());
     }
 
     #[test]
@@ -218,8 +267,7 @@ mod tests {
     #[test]
     fn a_full_bucket_of_garage_is_not_blamed_on_the_credentials() {
         for message in ["Bucket size quota is reached", "Object quota is reached, maximum objects for this bucket: 9"] {
-            let body = format!("<Error><Code>AccessDenied</Code><Message>Forbidden: {message}</Message></Error>");
-            let failure = Failure::of(&io::Error::other(format!("non-2xx status code: 403 Forbidden: {body}")));
+            let failure = refusal(403, "AccessDenied", &format!("Forbidden: {message}"));
             assert!(failure.lacks_space() && failure.remedy.is_none(), "{failure}");
         }
     }
