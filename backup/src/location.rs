@@ -14,6 +14,7 @@ use object_store::{Certificate, ClientOptions, RetryConfig};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use url::Url;
 
 /// Sets of variables, each of which is a source of credentials if it is complete.
 const CREDENTIALS: [&[&str]; 4] = [
@@ -292,15 +293,11 @@ fn builder(bucket: &str, options: &Options) -> Result<AmazonS3Builder> {
 /// Returns whether it is plain HTTP.
 fn check_endpoint(endpoint: &str) -> Result<bool> {
     let (scheme, rest) = endpoint.split_once("://").unwrap_or_default();
-    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let (host, port) = authority.rsplit_once(':').filter(|_| !authority.ends_with(']')).unwrap_or((authority, "1"));
-    let is_numeric = host.rsplit('.').next().is_some_and(|last| last.bytes().all(|c| c.is_ascii_digit()));
-    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => is_word(host) && (!is_numeric || host.parse::<std::net::Ipv4Addr>().is_ok()),
-    };
-    let is_path = path.split('/').all(|part| part.is_empty() || is_word(part));
-    if !matches!(scheme, "http" | "https") || !is_host || !is_path || port.parse::<u16>().is_err() {
+    // `Url` repairs spaces, slashes and hosts such as `010.1`. That would hide a typo, and the S3 client gets the text.
+    let is_as_written = |host: &str| host.starts_with('[') || rest.to_ascii_lowercase().starts_with(host);
+    let has_host = Url::parse(endpoint).is_ok_and(|url| url.host_str().is_some_and(is_as_written));
+    let has_only_words = rest.split(['/', ':', '[', ']']).all(|part| part.is_empty() || is_word(part));
+    if !matches!(scheme, "http" | "https") || !has_host || !has_only_words {
         return Err(Error::Invalid("write the S3 endpoint as https://HOST[:PORT] or http://HOST[:PORT]".into()));
     }
     Ok(scheme == "http")
@@ -334,8 +331,10 @@ mod tests {
     #[test]
     fn endpoints_are_checked() {
         assert!(check_endpoint("http://[::1]:9000/").unwrap() && !check_endpoint("https://s3.test/a").unwrap());
-        for endpoint in ["", "host:9000", "http://", "http://a b", "http://a:99999", "http://u:p@a", "http://1.2.3.456"]
-        {
+        let malformed =
+            ["", "host:9000", "http://", "http://a b", "http://a:99999", "http://u:p@a", "http://1.2.3.456"];
+        let repairable = ["http:///a", "http://010.0.0.1", "http://9000", "http://a/b c", "http://a?b"];
+        for endpoint in malformed.into_iter().chain(repairable) {
             assert!(check_endpoint(endpoint).is_err(), "{endpoint}");
         }
     }
