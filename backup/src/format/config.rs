@@ -12,6 +12,7 @@ use aws_lc_rs::pbkdf2;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
+use std::string::FromUtf16Error;
 
 const FORMAT_MAX: u64 = 2;
 /// OWASP's figure for PBKDF2-HMAC-SHA256.
@@ -149,15 +150,15 @@ impl Config {
 
 /// The key that a user means: without the byte-order mark that an editor has added, and in UTF-8.
 fn meant(secret: &[u8]) -> Vec<u8> {
-    let decode = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+    let decode = |bytes: &[u8], from_utf16: fn(&[u8]) -> Result<String, FromUtf16Error>| {
         // A zero is left over if a final line break was cut off.
-        let (units, [] | [0]) = bytes.as_chunks() else { return None };
-        let text = String::from_utf16(&Vec::from_iter(units.iter().copied().map(unit))).ok()?;
+        let (units, [] | [0]) = bytes.as_chunks::<2>() else { return None };
+        let text = from_utf16(units.as_flattened()).ok()?;
         Some(text.trim_end_matches(['\r', '\n']).into())
     };
     let decoded = match secret {
-        [0xff, 0xfe, rest @ ..] => decode(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => decode(rest, String::from_utf16le),
+        [0xfe, 0xff, rest @ ..] => decode(rest, String::from_utf16be),
         _ => secret.strip_prefix(BYTE_ORDER_MARK).map(Vec::from),
     };
     decoded.unwrap_or_else(|| secret.into())

@@ -38,7 +38,8 @@ impl Key {
     /// The keys in what a source has supplied. In text, an empty line separates two keys.
     pub fn parse_all(supplied: &[u8], supplier: Supplier) -> Result<Vec<Self>, String> {
         let is_text = |text: &&str| text.chars().all(|c| c.is_ascii_graphic() || c.is_ascii_whitespace());
-        let wide = from_utf16(supplied);
+        // PowerShell's `>` saves text in this way.
+        let wide = supplied.strip_prefix(b"\xff\xfe").and_then(|units| String::from_utf16le(units).ok());
         let text = wide
             .as_deref()
             .or(str::from_utf8(supplied).ok())
@@ -104,12 +105,6 @@ fn is_wrapped_base64(lines: &[&str]) -> bool {
     let is_wrapped_at = |width| full.iter().all(|line| line.len() == width) && last.len() <= width;
     from_hex(&lines.concat()).is_none()
         && (is_wrapped_at(WRAP_WIDTH) || (is_wrapped_at(PEM_WRAP_WIDTH) && full.len() > 1))
-}
-
-/// Text as PowerShell's `>` saves it.
-fn from_utf16(supplied: &[u8]) -> Option<String> {
-    let (units, []) = supplied.strip_prefix(b"\xff\xfe")?.as_chunks() else { return None };
-    char::decode_utf16(units.iter().copied().map(u16::from_le_bytes)).collect::<Result<_, _>>().ok()
 }
 
 /// The bytes that hex or base64 stands for, also as a JSON string.
