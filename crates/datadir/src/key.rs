@@ -6,6 +6,7 @@
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use holdfast_wire::encryption::Fingerprint;
 
 const BYTES_MIN: usize = 32;
@@ -115,19 +116,14 @@ fn decode(text: &str) -> Option<Vec<u8>> {
 }
 
 pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let pairs = text.as_bytes().chunks(2);
-    pairs.map(|pair| Some((digit(pair[0])? * 16 + digit(*pair.get(1)?)?) as u8)).collect()
-}
-
-pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+    use data_encoding::HEXLOWER;
     use holdfast_types::prng::mix;
 
     fn fingerprints(supplied: &[u8]) -> Result<Vec<Fingerprint>, String> {
@@ -144,7 +140,7 @@ mod tests {
             let mut raw: Vec<u8> = (0..32 + seed % 53).map(|at| mix(seed << 8 | at) as u8).collect();
             let end: &[u8] = [&b""[..], b"\n", b"\r\n", b"\r", b" "][seed as usize % 5];
             raw.splice(raw.len() - end.len().., end.iter().copied());
-            let (hex, base64) = (to_hex(&raw), STANDARD.encode(&raw));
+            let (hex, base64) = (HEXLOWER.encode(&raw), STANDARD.encode(&raw));
             let texts = [hex.to_uppercase(), wrapped(&hex, 60), wrapped(&base64, 76), URL_SAFE_NO_PAD.encode(&raw)];
             let marked = format!("\u{feff}{base64}");
             let expected = fingerprints(&raw).unwrap();
@@ -177,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_short_key_is_refused_with_a_command_that_makes_one() {
-        let short = [to_hex(&[0xab; 31]), STANDARD.encode([0xfe; 31]), "hunter2!\n".into(), "\n".repeat(40)];
+        let short = [HEXLOWER.encode(&[0xab; 31]), STANDARD.encode([0xfe; 31]), "hunter2!\n".into(), "\n".repeat(40)];
         for supplied in short.map(String::into_bytes).into_iter().chain([vec![0xfe; 31], Vec::new()]) {
             assert!(fingerprints(&supplied).unwrap_err().ends_with(REMEDY));
         }
@@ -185,10 +181,10 @@ mod tests {
 
     #[test]
     fn an_empty_line_separates_keys() {
-        let both = format!("{}\r\n\r\n{}\n\n", to_hex(&[0xf1; 32]), STANDARD.encode([0xf2; 32]));
+        let both = format!("{}\r\n\r\n{}\n\n", HEXLOWER.encode(&[0xf1; 32]), STANDARD.encode([0xf2; 32]));
         let expected = [[0xf1; 32], [0xf2; 32]].map(|raw| fingerprints(&raw).unwrap()[0]);
         assert_eq!(fingerprints(both.as_bytes()).unwrap(), expected);
-        let (hex, base64) = (to_hex(&[7; 32]), STANDARD.encode([7; 32]));
+        let (hex, base64) = (HEXLOWER.encode(&[7; 32]), STANDARD.encode([7; 32]));
         for (key, between) in [(&hex, "\n"), (&hex, " "), (&base64, "\n"), (&base64, "")] {
             assert!(fingerprints(format!("{key}{between}{key}").as_bytes()).unwrap_err().contains("not one key"));
         }

@@ -12,9 +12,10 @@
 
 use crate::copy::replace_secret;
 use crate::fscrypt::KEY_BYTES;
-use crate::key::{Key, from_hex, to_hex};
+use crate::key::{Key, from_hex};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::digest::{SHA256, digest};
+use data_encoding::HEXLOWER;
 use holdfast_durable::Replacement;
 use holdfast_wire::encryption::Fingerprint;
 use std::collections::BTreeMap;
@@ -106,9 +107,10 @@ impl Slots {
     }
 
     fn encode(&self) -> String {
-        let slots: String = self.0.iter().map(|(key, wrapped)| format!("{key} {}\n", to_hex(wrapped))).collect();
+        let slots: String =
+            self.0.iter().map(|(key, wrapped)| format!("{key} {}\n", HEXLOWER.encode(wrapped))).collect();
         let body = format!("{HEAD}{slots}");
-        format!("{body}sha256 {}\n", to_hex(digest(&SHA256, body.as_bytes()).as_ref()))
+        format!("{body}sha256 {}\n", HEXLOWER.encode(digest(&SHA256, body.as_bytes()).as_ref()))
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {

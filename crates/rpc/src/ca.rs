@@ -146,7 +146,7 @@ pub fn fingerprint(pem: &str) -> Result<String, IdentityError> {
 /// The SHA-256 of some bytes, in hexadecimal.
 pub fn sha256(bytes: &[u8]) -> String {
     let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes);
-    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+    data_encoding::HEXLOWER.encode(digest.as_ref())
 }
 
 impl Authority {
