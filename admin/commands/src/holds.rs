@@ -1,8 +1,8 @@
 //! The words for a break in a volume's history that waits for the operator, and the commands that decide.
 
 use crate::clock::date;
-use holdfast_args::terminal::shell::quote;
 use holdfast_backup::{BackupId, HeldBackup, Side, VolumeKey};
+use holdfast_types::escape::quote;
 use holdfast_types::readable;
 use holdfast_wire::branches::Cause;
 use holdfast_wire::scheduler::Target;

@@ -8,9 +8,9 @@
 use crate::common::{SERVER_TIMEOUT, ask_map, unexpected_response};
 use crate::{deleted, names};
 use anyhow::{Context, Result, bail};
-use holdfast_args::terminal::shell::quote;
 use holdfast_client::Cluster;
 use holdfast_metadata_server::health::{self, Code};
+use holdfast_types::escape::quote;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::{ChunkKey, DiskId, GroupId, InodeId, NodeId, SnapshotNumber as Layer, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, DamagedChunk, InodeFacts, InodeVersions};

@@ -10,9 +10,9 @@
 //! * `deploy/kubernetes` uses the same names, ports and paths; `tests/deploy` compares them.
 
 use anyhow::{Result, ensure};
-use holdfast_args::terminal::shell::quote;
 use holdfast_metadata_server::config as metadata;
 use holdfast_storage_server::config as storage;
+use holdfast_types::escape::quote;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

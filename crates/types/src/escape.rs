@@ -43,17 +43,14 @@ pub fn path(path: &Path) -> String {
 /// A name as the last argument of a command that the operator pastes into a shell.
 pub fn argument(name: &str) -> String {
     let options_end = if name.starts_with('-') { "-- " } else { "" };
-    if name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
-        return format!("{options_end}{name}");
-    }
-    format!("{options_end}{}", quoted(name))
+    format!("{options_end}{}", quote(name))
 }
 
-/// One word for a shell. A character that [`line()`] would escape is written as its bytes, in the quotes `$'...'`, so
-/// that the printed command still means the same name.
-pub fn quoted(text: &str) -> String {
+/// One word of a command that the operator pastes into a shell. A character that [`line()`] would escape is written as
+/// its bytes, in the quotes `$'...'`, so that the printed command still means the same name. `shlex` leaves those raw.
+pub fn quote(text: &str) -> String {
     if !text.contains(is_unsafe) {
-        return format!("'{}'", text.replace('\'', r"'\''"));
+        return shlex::try_quote(text).expect("NUL is a control character").into_owned();
     }
     let escaped = |c: char| match c {
         '\'' | '\\' => format!("\\{c}"),

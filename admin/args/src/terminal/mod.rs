@@ -1,5 +1,4 @@
-//! What commands and services share in dealing with a terminal: errors as one line, commands to paste, and Ctrl-C.
+//! What commands and services share in dealing with a terminal: errors as one line, and Ctrl-C.
 
 pub mod error;
-pub mod shell;
 pub mod signals;

@@ -12,11 +12,11 @@ pub(crate) use steps::Step;
 
 use crate::common::PROBE_TIMEOUT;
 use crate::in_pods;
-use holdfast_args::terminal::shell::quote;
 use holdfast_client::{Cluster, ClusterFile, Member};
 use holdfast_metadata_server::health::{Code, disk_subject};
 use holdfast_setup::layout;
 use holdfast_setup::pods::{self, Pods};
+use holdfast_types::escape::quote;
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace, ServerRecord};
 use holdfast_wire::authority::Holder;

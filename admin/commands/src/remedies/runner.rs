@@ -1,9 +1,9 @@
 //! What runs one server, and the commands that start it and show its log. Pure.
 
 use holdfast_args::DIRECTORY_DEFAULT;
-use holdfast_args::terminal::shell::quote;
 use holdfast_setup::layout::kind_and_id;
 use holdfast_setup::pods::Pods;
+use holdfast_types::escape::quote;
 use holdfast_wire::authority::Holder;
 use holdfast_wire::launch::Launch;
 

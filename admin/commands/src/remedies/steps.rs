@@ -1,7 +1,6 @@
 //! Which commands belong to which finding. Pure.
 
 use super::runner::Runner;
-use holdfast_args::terminal::shell::quote;
 use holdfast_host::Managed;
 use holdfast_metadata_server::health::{
     AWAITS_HOST, DISK_FIRST, IS_REPLACED, KEY_FIRST, LACKS_HOST, SPREAD_VOTES, WITHOUT_MAJORITY,
@@ -10,6 +9,7 @@ use holdfast_metadata_server::health::{Code, shard_subject};
 use holdfast_setup::layout::kind_and_id;
 use holdfast_setup::pods::Pods;
 use holdfast_types::ShardId;
+use holdfast_types::escape::quote;
 use holdfast_types::shards::SHARDS_MAX;
 use holdfast_wire::authority::Holder;
 use holdfast_wire::health::{Finding, Severity};
@@ -343,7 +343,7 @@ mod tests {
     #[test]
     fn a_servers_report_stays_within_its_arguments() {
         let node = launched(Launch::Command { options: vec!["--config".into(), "/a b/it's; reboot".into()] });
-        let start = r"holdfast storage --config '/a b/it'\''s; reboot'";
+        let start = r#"holdfast storage --config "/a b/it's; reboot""#;
         assert_eq!(commands(Tool::Admin, node, Code::NodeDown, "storage node 103")[0], start);
         let node = launched(Launch::Unit { name: "--force $(reboot).service".into(), is_users: true });
         let start = "systemctl --user start 'force $(reboot)'";

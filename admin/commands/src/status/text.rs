@@ -4,7 +4,7 @@ use super::report::{FindingReport, Report, ShardReport};
 use crate::disk_key::DirectoryReport;
 use crate::hosts::HostColumn;
 use crate::pools;
-use holdfast_args::terminal::shell::quote;
+use holdfast_types::escape::quote;
 use holdfast_types::{escape, readable};
 use holdfast_wire::health::Severity;
 use std::collections::BTreeMap;

@@ -24,5 +24,5 @@ pub fn host_command(directory: &Path, words: &str) -> String {
 
 /// A path as one word of shell.
 pub fn quote(path: &Path) -> String {
-    holdfast_args::terminal::shell::quote(&path.to_string_lossy())
+    holdfast_types::escape::quote(&path.to_string_lossy())
 }

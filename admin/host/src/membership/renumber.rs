@@ -82,7 +82,7 @@ impl Moves {
     /// The command that makes these moves on a host.
     pub fn command(&self, host_dir: &HostDir) -> String {
         let pairs: Vec<String> = self.0.iter().map(|(old, new)| format!("{old}={new}")).collect();
-        let list = holdfast_args::terminal::shell::quote(&pairs.join(","));
+        let list = holdfast_types::escape::quote(&pairs.join(","));
         host_command(host_dir.path(), &format!("update --moved {list}"))
     }
 }

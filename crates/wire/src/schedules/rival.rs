@@ -4,7 +4,7 @@
 //! label of the volume, from which the leader makes a finding. Earlier releases keep these labels and ignore them.
 
 use crate::volume::Labels;
-use holdfast_types::escape::argument;
+use holdfast_types::escape::{argument, quote};
 
 /// The label of a standby whose source may have been replaced by the [`Rival`].
 pub const NEWER_LABEL: &str = "holdfast.io/standby-newer";
@@ -42,9 +42,7 @@ impl Rival {
     /// The command that makes a volume its standby.
     pub fn follow_command(&self, volume: &str) -> Option<String> {
         let id = &self.id;
-        let target = self.target.as_ref()?;
-        let is_plain = target.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:".contains(c));
-        let target = if is_plain { target.clone() } else { format!("'{}'", target.replace('\'', r"'\''")) };
+        let target = quote(self.target.as_ref()?);
         Some(format!("holdfast admin standby create --from={target} --source {id} --replace {}", argument(volume)))
     }
 
@@ -75,7 +73,7 @@ mod tests {
         assert_eq!((&rival.name[..], &rival.encode()[..]), ("my db", stored));
         assert_eq!(
             rival.follow_command("-db").unwrap(),
-            r"holdfast admin standby create --from='/srv/Jo'\''s backups' --source 3fa9c2d1/17 --replace -- -db"
+            r#"holdfast admin standby create --from="/srv/Jo's backups" --source 3fa9c2d1/17 --replace -- -db"#
         );
         assert_eq!(read("1/2 db/").unwrap().follow_command("db"), None);
         assert_eq!(["", "1/2 db", "one db/offsite"].map(read), [None, None, None]);

@@ -143,6 +143,6 @@ mod tests {
 
     #[test]
     fn a_name_in_a_command_stays_one_argument() {
-        assert_eq!(["db-1", "-x", "a b; $(c)", "it's"].map(argument), ["db-1", "-- -x", "'a b; $(c)'", r"'it'\''s'"]);
+        assert_eq!(["db-1", "-x", "a b; $(c)", "it's"].map(argument), ["db-1", "-- -x", "'a b; $(c)'", r#""it's""#]);
     }
 }
