@@ -6,15 +6,13 @@
 use crate::engine::Engine;
 use crate::volumes::Failure;
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty};
-use hyper::header::HOST;
-use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
+use reqwest::redirect::Policy;
+use reqwest::{Client, Method, StatusCode};
 use serde::Deserialize;
 use std::collections::{BTreeMap, HashSet};
+use std::error::Error;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::net::UnixStream;
 
 /// The timeout of an API call. It is longer than a container's start can wait for its volumes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(150);
@@ -132,17 +130,19 @@ impl EngineApi {
     }
 
     async fn call(&self, method: Method, path: &str) -> Result<(StatusCode, Bytes), Failure> {
-        let request = Request::builder().method(method).uri(path).header(HOST, "docker").body(Empty::<Bytes>::new())?;
-        let stream = TokioIo::new(UnixStream::connect(&self.0).await?);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-        // Ends when the sender and the response are dropped.
-        drop(tokio::spawn(connection));
         let answered = async {
-            let (head, body) = sender.send_request(request).await?.into_parts();
-            Ok((head.status, body.collect().await?.to_bytes()))
+            // Without `tls_certs_only`, a host that has no certificate authorities could not build the client.
+            let client = Client::builder().unix_socket(&*self.0).redirect(Policy::none()).tls_certs_only([]).build()?;
+            let response = client.request(method, format!("http://docker{path}")).send().await?;
+            reqwest::Result::Ok((response.status(), response.bytes().await?))
         };
-        tokio::time::timeout(CALL_TIMEOUT, answered).await?
+        Ok(tokio::time::timeout(CALL_TIMEOUT, answered).await?.map_err(|error| root_cause(&error))?)
     }
+}
+
+/// The message of `reqwest` itself names only the URL.
+fn root_cause(error: &dyn Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
 /// Finds the API socket among a process's `open` listening sockets: the one that its command line names, or the one
