@@ -1,6 +1,8 @@
 //! Identifies the engine behind a request. A killed engine never sends the Unmounts that it owes, and its successor
 //! does not know that they are due.
 
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::MetadataExt;
 
@@ -16,11 +18,7 @@ pub struct Engine {
 impl Engine {
     /// The process that has this id now. `None` if it is outside our process namespace.
     pub fn of(pid: i32) -> Option<Self> {
-        let stat = holdfast_mounts::read_proc(format!("/proc/{pid}/stat")).ok()?;
-        // The name may contain any character. After it, the state is field 3 and the start time field 22 (proc(5)).
-        let (_, rest) = stat.rsplit_once(") ")?;
-        let started = rest.split(' ').nth(22 - 3)?.parse().ok()?;
-        Some(Self { pid, started })
+        Some(Self { pid, started: Stat::from_file(format!("/proc/{pid}/stat")).ok()?.starttime })
     }
 
     /// Whether it still runs.

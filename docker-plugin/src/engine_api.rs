@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// The timeout of an API call. It is longer than a container's start can wait for its volumes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(150);
-/// The flags of a listening socket in `/proc/net/unix`.
+/// The flags of a listening socket in `/proc/net/unix`. `procfs` omits them, and fails if any name is not UTF-8.
 const LISTENING: &str = "00010000";
 
 /// The parts of a container's description that are used here.

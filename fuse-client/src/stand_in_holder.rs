@@ -178,7 +178,8 @@ fn has_readers(worker: &Worker, directory: InodeId) -> bool {
     let Some(device) = worker.anchor.mount.device().and_then(crate::mount::device_number) else { return false };
     let place = format!("{:02x}:{:02x}:{}", rustix::fs::major(device), rustix::fs::minor(device), directory.0);
     let locks = holdfast_mounts::read_proc("/proc/locks").unwrap_or_default();
-    // A line is `1: FLOCK  ADVISORY  READ 2841 07:02:19 0 EOF`. That of a waiter has `->` as its second word.
+    // A line is `1: FLOCK  ADVISORY  READ 2841 07:02:19 0 EOF`. That of a waiter has `->` as its second word,
+    // which `procfs` drops.
     let is_held = |line: &&str| {
         let words: Vec<&str> = line.split_whitespace().collect();
         words.get(1) == Some(&"FLOCK") && words.get(5) == Some(&place.as_str())

@@ -24,6 +24,8 @@ pub use keeper::Keeper;
 
 use crate::device::is_cut_off;
 use keeper::{Begin, DONE, Held, Said, receive, send_failure, send_kept};
+use procfs_core::process::Stat;
+use procfs_core::{FromRead, VmStat};
 use rustix::fd::{AsFd, AsRawFd, OwnedFd};
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType};
 use rustix::process::{Pid, Signal, kill_process};
@@ -154,8 +156,7 @@ impl End {
 
 /// The number of processes that the kernel's OOM killer has killed.
 fn killed_for_memory() -> Option<u64> {
-    let counters = std::fs::read_to_string("/proc/vmstat").ok()?;
-    counters.lines().find_map(|line| line.strip_prefix("oom_kill "))?.parse().ok()
+    VmStat::from_file("/proc/vmstat").ok()?.0.remove("oom_kill")?.try_into().ok()
 }
 
 /// Converts a status to an exit code, as shells do.
@@ -399,16 +400,12 @@ async fn hung_up(signal: &mut Option<tokio::signal::unix::Signal>) -> Option<()>
 
 /// Whether this process was started with `SIGHUP` ignored.
 fn ignores_hangup() -> bool {
-    let status = holdfast_mounts::read_proc("/proc/self/status").unwrap_or_default();
-    let ignored = holdfast_mounts::proc_field(&status, "SigIgn:");
-    ignored.and_then(|mask| u64::from_str_radix(mask, 16).ok()).is_some_and(|mask| mask & 1 == 1)
+    Stat::from_file("/proc/self/stat").is_ok_and(|stat| stat.sigignore & 1 == 1)
 }
 
 /// Whether a process runs no more user code. Some of its threads may still be in the kernel.
 fn has_ended(process: u32) -> bool {
-    let stat = holdfast_mounts::read_proc(format!("/proc/{process}/stat")).unwrap_or_default();
-    // The name in parentheses may contain any character.
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z'))
+    Stat::from_file(format!("/proc/{process}/stat")).is_ok_and(|stat| stat.state == 'Z')
 }
 
 #[cfg(test)]

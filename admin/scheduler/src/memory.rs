@@ -2,6 +2,8 @@
 
 use holdfast_types::VolumeId;
 use parking_lot::Mutex;
+use procfs_core::process::Status;
+use procfs_core::{FromRead, Meminfo};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ impl Budget {
     /// Without a configured size, half of what the host or the control group has.
     pub fn new(configured: Option<u64>) -> Self {
         let half = || {
-            let host = field(&read("/proc/meminfo"), "MemTotal:");
+            let host = Meminfo::from_file("/proc/meminfo").ok().map(|memory| memory.mem_total);
             let group = group_limit(&read("/proc/self/cgroup"), Path::new("/sys/fs/cgroup"));
             host.into_iter().chain(group).min().unwrap_or(u64::MAX) / 2
         };
@@ -39,7 +41,7 @@ impl Budget {
 
 /// The bytes of this process that the kernel cannot simply drop.
 pub fn used_here() -> u64 {
-    field(&read("/proc/self/status"), "RssAnon:").unwrap_or(0)
+    Status::from_file("/proc/self/status").ok().and_then(|status| status.rssanon).map_or(0, |kib| kib * 1024)
 }
 
 /// Asks the kernel to kill this process first if the host runs out of memory, unless the server would die with it.
@@ -58,12 +60,6 @@ fn is_killed_as_group(membership: &str, root: &Path) -> bool {
 
 fn read(path: impl AsRef<Path>) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
-}
-
-/// The bytes in a line such as `MemTotal: 16 kB`.
-fn field(text: &str, name: &str) -> Option<u64> {
-    let value = holdfast_mounts::proc_field(text, name)?;
-    value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
 /// The lowest memory limit of the control groups in `membership` and of their ancestors, in either version.

@@ -2,10 +2,11 @@
 
 use anyhow::{Context, Result, anyhow, bail};
 use holdfast_args::hosts::Host;
+use procfs_core::FromRead;
+use procfs_core::net::{RouteEntries, RouteEntry};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
-use std::path::Path;
 
 const REMEDY: &str = "give the one that the other hosts can reach with --address";
 
@@ -36,38 +37,25 @@ pub fn is_own(address: &str) -> bool {
 
 /// This host's only IPv4 address, or else the one in the network of its default gateway.
 pub fn main() -> Result<Host> {
-    let read = |name| std::fs::read_to_string(Path::new("/proc/net").join(name)).unwrap_or_default();
-    host(choose(&read("fib_trie"), &read("route"))?.into())
+    let fib_trie = std::fs::read_to_string("/proc/net/fib_trie").unwrap_or_default();
+    let routes = RouteEntries::from_file("/proc/net/route").map(|routes| routes.0).unwrap_or_default();
+    host(choose(&fib_trie, &routes)?.into())
 }
 
 fn host(address: IpAddr) -> Result<Host> {
     address.to_string().parse().map_err(|reason: String| anyhow!(reason))
 }
 
-/// A line of /proc/net/route.
-struct Route<'a> {
-    interface: &'a str,
-    destination: u32,
-    mask: u32,
-}
-
-fn route(line: &str) -> Option<Route<'_>> {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let address = |at: usize| u32::from_str_radix(fields.get(at)?, 16).ok().map(u32::from_be);
-    Some(Route { interface: fields.first()?, destination: address(1)?, mask: address(7)? })
-}
-
-fn choose(fib_trie: &str, routes: &str) -> Result<Ipv4Addr> {
+fn choose(fib_trie: &str, routes: &[RouteEntry]) -> Result<Ipv4Addr> {
     let pairs = fib_trie.lines().zip(fib_trie.lines().skip(1));
     let local = pairs.filter(|(_, kind)| kind.trim() == "/32 host LOCAL");
     let own: BTreeSet<Ipv4Addr> = local
         .filter_map(|(line, _)| line.split_whitespace().last()?.parse().ok())
         .filter(|address: &Ipv4Addr| !address.is_loopback() && !address.is_link_local())
         .collect();
-    let routes: Vec<Route<'_>> = routes.lines().filter_map(route).collect();
-    let outward = routes.iter().find(|route| route.mask == 0).map(|route| route.interface);
-    let networks = || routes.iter().filter(|route| Some(route.interface) == outward && route.mask != 0);
-    let is_outward = |address: &Ipv4Addr| networks().any(|route| address.to_bits() & route.mask == route.destination);
+    let outward = routes.iter().find(|route| route.mask.is_unspecified()).map(|route| &route.iface);
+    let networks = || routes.iter().filter(|route| Some(&route.iface) == outward && !route.mask.is_unspecified());
+    let is_outward = |address: &Ipv4Addr| networks().any(|route| address & route.mask == route.destination);
     let likely: Vec<Ipv4Addr> = own.iter().copied().filter(|address| own.len() == 1 || is_outward(address)).collect();
     match likely.as_slice() {
         [only] => Ok(*only),
@@ -90,15 +78,20 @@ mod tests {
             all.iter().map(local).chain(["  |-- 10.0.0.255\n     /32 link BROADCAST\n".into()]).collect()
         };
         let line = |interface, to: [u8; 4], mask: [u8; 4]| {
-            format!("{interface}\t{:08X}\t0\t0\t0\t0\t0\t{:08X}\n", u32::from_ne_bytes(to), u32::from_ne_bytes(mask))
+            format!(
+                "{interface}\t{:08X}\t0\t0\t0\t0\t0\t{:08X}\t0\t0\t0\n",
+                u32::from_ne_bytes(to),
+                u32::from_ne_bytes(mask)
+            )
         };
+        let table = |lines: &str| RouteEntries::from_read(format!("Iface\n{lines}").as_bytes()).expect("routes").0;
         let networks =
             line("docker0", [172, 17, 0, 0], [255, 255, 0, 0]) + &line("eth0", [10, 0, 0, 0], [255, 0, 0, 0]);
         let with_default = line("eth0", [0; 4], [0; 4]) + &networks;
         let both = trie(&["127.0.0.1", "172.17.0.1", "10.0.0.7"]);
-        assert_eq!(choose(&trie(&["127.0.0.1", "10.0.0.7"]), "").expect("one"), Ipv4Addr::new(10, 0, 0, 7));
-        assert_eq!(choose(&both, &with_default).expect("routed"), Ipv4Addr::new(10, 0, 0, 7));
-        assert!(choose(&both, &networks).expect_err("unclear").to_string().contains("10.0.0.7, 172.17.0.1"));
-        assert!(choose(&trie(&["127.0.0.1"]), "").expect_err("none").to_string().contains("--address"));
+        assert_eq!(choose(&trie(&["127.0.0.1", "10.0.0.7"]), &[]).expect("one"), Ipv4Addr::new(10, 0, 0, 7));
+        assert_eq!(choose(&both, &table(&with_default)).expect("routed"), Ipv4Addr::new(10, 0, 0, 7));
+        assert!(choose(&both, &table(&networks)).expect_err("unclear").to_string().contains("10.0.0.7, 172.17.0.1"));
+        assert!(choose(&trie(&["127.0.0.1"]), &[]).expect_err("none").to_string().contains("--address"));
     }
 }

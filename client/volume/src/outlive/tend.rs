@@ -10,6 +10,8 @@
 use super::files::below;
 use super::program::PROGRAM;
 use super::root::{HOME, furnish};
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::HashSet;
 use std::fs::{File, Metadata};
@@ -75,8 +77,7 @@ impl Process {
             return None;
         }
         let is_outdated = !is_same(&about.join("exe").metadata().ok()?, &home.join(PROGRAM).metadata().ok()?);
-        let status = holdfast_mounts::read_proc(about.join("status")).ok()?;
-        let parent = holdfast_mounts::proc_field(&status, "PPid:")?.parse().ok()?;
+        let parent = Stat::from_file(about.join("stat")).ok()?.ppid;
         Some(Self { id, parent, is_worker, root, is_outdated })
     }
 }
