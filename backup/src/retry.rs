@@ -1,6 +1,8 @@
 //! Repeats requests to an S3 server. Time bounds the retries, and each attempt has a limit that suits its size.
 //!
 //! Every request of a repository may be repeated, and may take effect after it was given up.
+//!
+//! `backon` cannot tell an attempt how the last one went, which its limit depends on.
 
 use crate::failure::{Failure, Silence};
 use object_store::{Error, Result};

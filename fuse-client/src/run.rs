@@ -33,6 +33,7 @@ use crate::supervisor::Keeper;
 use crate::survival::{Earlier, Surviving, decline_io_uring, reporting};
 use crate::syncfs::DeviceSyncs;
 use crate::upkeep::{Reserves, sweep};
+use backon::BlockingRetryable;
 use holdfast_cache::DiskCache;
 use holdfast_client::{
     Client, ClientError, Expired, Metrics, MountError as AttachError, MountOptions, Notice, Notices,
@@ -545,17 +546,12 @@ async fn disconnected(mounted: Mounted, fs: &Shared<Client>, mut stopped: watch:
 /// Unmounts, with force if it stays in use.
 fn take_down(mount: &Mount, fs: &Shared<Client>) -> Result<(), MountError> {
     let begun = std::time::Instant::now();
-    loop {
-        match mount.unmount() {
-            Err(MountError::InUse { point }) if begun.elapsed() >= BUSY_TIMEOUT => {
-                tracing::warn!(point = %point.display(), "the mount is still in use; unmounting by force, so calls on open files will fail");
-                fs.write_back().stop_writers();
-                return mount.unmount_by_force();
-            }
-            Err(MountError::InUse { .. }) => std::thread::sleep(Duration::from_millis(50)),
-            result => return result,
-        }
-    }
+    let may_pass = |error: &MountError| matches!(error, MountError::InUse { .. }) && begun.elapsed() < BUSY_TIMEOUT;
+    let unmounted = (|| mount.unmount()).retry(std::iter::repeat(Duration::from_millis(50))).when(may_pass).call();
+    let Err(MountError::InUse { point }) = unmounted else { return unmounted };
+    tracing::warn!(point = %point.display(), "the mount is still in use; unmounting by force, so calls on open files will fail");
+    fs.write_back().stop_writers();
+    mount.unmount_by_force()
 }
 
 /// Flushes and closes the session. `umount` returns once the data is durable, even if the cluster then becomes

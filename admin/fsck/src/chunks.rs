@@ -2,7 +2,7 @@
 
 use crate::end_sums::EndSums;
 use crate::observation::{File, Observation, Replicas};
-use crate::retry::retry;
+use backon::{ConstantBuilder, Retryable};
 use futures_util::future::try_join_all;
 use holdfast_client::{Cluster, RequestError};
 use holdfast_types::limits::CHUNK_BYTES;
@@ -20,6 +20,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// For a part of the check that may fail because a view changes, or a node restarts or is about to count as dead.
+pub(crate) const RETRIES: ConstantBuilder = ConstantBuilder::new().with_delay(Duration::from_secs(1)).with_max_times(9);
 /// The most chunks per request.
 const LIST: u32 = 256;
 /// What one request makes a node read for verification, at most.
@@ -78,7 +80,7 @@ impl Chunks {
     /// Makes the first pass over all chunks of the group.
     pub fn suspects(&self, verify: bool) -> Pin<Box<dyn Future<Output = Result<Scan, String>> + Send + '_>> {
         // Boxed, so that the future is compiled here and not in the calling crate.
-        Box::pin(retry(move || self.scan_once(verify)))
+        Box::pin((move || self.scan_once(verify)).retry(RETRIES))
     }
 
     async fn scan_once(&self, verify: bool) -> Result<Scan, String> {

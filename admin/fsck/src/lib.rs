@@ -7,6 +7,5 @@ mod check;
 mod chunks;
 mod end_sums;
 mod observation;
-mod retry;
 
 pub use check::{Options, run};

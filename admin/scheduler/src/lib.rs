@@ -20,6 +20,7 @@ mod verification;
 pub use child::{BACKUP_SUBCOMMAND, run as run_backup};
 
 use anyhow::{Context, Result};
+use backon::Retryable;
 use child::{Supervision, TIMEOUT};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, Schedules, Snapshots, TlsFiles};
 use holdfast_metadata_server::config::Config;
@@ -123,13 +124,9 @@ fn cluster_file(cluster: ClusterId, mandates: &Mandates) -> Result<ClusterFile> 
 }
 
 async fn work(id: ClusterId, budget: Budget, mandates: Mandates) {
-    let cluster = loop {
-        match cluster_file(id, &mandates).and_then(|file| Ok(Cluster::connect(&file)?)) {
-            Ok(cluster) => break cluster,
-            Err(error) => tracing::warn!(%error, "the scheduler cannot connect; retrying"),
-        }
-        tokio::time::sleep(PAUSE).await;
-    };
+    let connect = || async { cluster_file(id, &mandates).and_then(|file| Ok(Cluster::connect(&file)?)) };
+    let warn = |error: &anyhow::Error, _| tracing::warn!(%error, "the scheduler cannot connect; retrying");
+    let cluster = connect.retry(std::iter::repeat(PAUSE)).notify(warn).await.expect("the retries never end");
     tokio::spawn(snapshots::keep_pruned(cluster.clone(), TIMEOUT));
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::<(VolumeId, Task), Running>::new();

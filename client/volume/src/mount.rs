@@ -21,6 +21,7 @@ use crate::lifecycle::Volumes;
 use crate::locks::{VolumeLock, VolumeLocks};
 use crate::outlive::Launcher;
 use crate::scratch::remove_scratch;
+use backon::Retryable;
 use holdfast_mounts::{MountFailure, Mounted, source_of};
 use holdfast_types::SessionId;
 use holdfast_wire::admin::{SessionState, SessionStatus};
@@ -29,6 +30,7 @@ use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use std::fs::File;
+use std::iter::repeat;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -186,16 +188,14 @@ impl<C: Cluster> Mounts<C> {
         std::fs::create_dir_all(point).map_err(failed)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::open(point, flags, Mode::empty()).map_err(|errno| failed(errno.into()))?;
-        loop {
-            match rustix::fs::flock(&directory, FlockOperation::NonBlockingLockExclusive) {
-                Ok(()) => return Ok(directory.into()),
-                Err(Errno::WOULDBLOCK) if Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
-                Err(Errno::WOULDBLOCK) => {
-                    let what = format!("a mount on {} (it waits for the cluster)", point.display());
-                    return Err(VolumeError::Pending { what });
-                }
-                Err(errno) => return Err(failed(errno.into())),
+        let take = || async { rustix::fs::flock(&directory, FlockOperation::NonBlockingLockExclusive) };
+        match take.retry(repeat(PAUSE)).when(|errno| *errno == Errno::WOULDBLOCK && Instant::now() < deadline).await {
+            Ok(()) => Ok(directory.into()),
+            Err(Errno::WOULDBLOCK) => {
+                let what = format!("a mount on {} (it waits for the cluster)", point.display());
+                Err(VolumeError::Pending { what })
             }
+            Err(errno) => Err(failed(errno.into())),
         }
     }
 

@@ -5,9 +5,11 @@
 //! * A plugin leaves the socket file behind when it exits, because a successor may own the file by then. A client that
 //!   finds the file also keeps retrying for a while.
 
+use backon::Retryable;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use std::io;
+use std::iter::repeat;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -72,12 +74,9 @@ async fn lock_folder(folder: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let lock = rustix::fs::open(folder, flags, Mode::empty())?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
-    loop {
-        match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
-            done => return Ok(done.map(|()| lock)?),
-        }
-    }
+    let take = || async { rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) };
+    take.retry(repeat(PAUSE)).when(|errno| *errno == Errno::WOULDBLOCK && Instant::now() < deadline).await?;
+    Ok(lock)
 }
 
 fn is_socket(there: &std::fs::Metadata) -> bool {

@@ -26,6 +26,7 @@ pub use tripwire::{TRIPWIRE_SUBCOMMAND, tripwire};
 use crate::device::abi::{MINOR_BLOCK_SYNCFS, init};
 use crate::device::{Channel, Negotiated, kernel};
 use crate::options::{OptionError, Options};
+use backon::BlockingRetryable;
 use holdfast_mounts::{TYPE, is_dead};
 use rustix::fd::{AsRawFd, OwnedFd};
 use rustix::io::Errno;
@@ -350,15 +351,14 @@ pub fn remount(point: &Path, given: &[String]) -> Result<(), RemountError> {
     let options = Options { sync, ..wanted };
     let flags = flags(&options) | access_times(&words);
     let begun = std::time::Instant::now();
-    loop {
-        match rustix::mount::mount_remount(&point, flags, "") {
-            Ok(()) => return Ok(()),
-            // The kernel holds an unlinked file until the reply to RELEASE, shortly after `close(2)` returns. Until
-            // then the file system cannot become read-only.
-            Err(Errno::BUSY) if begun.elapsed() < RELEASE_TIMEOUT => std::thread::sleep(Duration::from_millis(10)),
-            Err(Errno::BUSY) => return Err(MountError::InUse { point }.into()),
-            Err(errno) => return Err(MountError::Refused { point, errno }.into()),
-        }
+    // The kernel holds an unlinked file until the reply to RELEASE, shortly after `close(2)` returns. Until then the
+    // file system cannot become read-only.
+    let may_pass = |errno: &Errno| *errno == Errno::BUSY && begun.elapsed() < RELEASE_TIMEOUT;
+    let remount = || rustix::mount::mount_remount(&point, flags, "");
+    match remount.retry(std::iter::repeat(Duration::from_millis(10))).when(may_pass).call() {
+        Ok(()) => Ok(()),
+        Err(Errno::BUSY) => Err(MountError::InUse { point }.into()),
+        Err(errno) => Err(MountError::Refused { point, errno }.into()),
     }
 }
 

@@ -10,6 +10,7 @@
 use super::bootstrap::{Bootstrap, SHARED};
 use super::request::{Outcome, Plugins, outcome};
 use crate::api::{self, Error, call};
+use backon::Retryable;
 use holdfast_client::{Cluster, ClusterFile, RequestError, TlsFiles};
 use holdfast_rpc::ca::{Applicant, Issued};
 use holdfast_rpc::{files, signing_request};
@@ -116,13 +117,8 @@ impl NodeIdentity {
     /// [`Error::Telemetry`].
     pub async fn obtain(&self, telemetry: &str) -> Result<IdentityKind, Error> {
         let endpoint = http::serve(telemetry, Default::default(), self.waiting.clone()).await?;
-        let kind = loop {
-            match self.attempt().await {
-                Ok(kind) => break kind,
-                Err(error) => self.waiting.set(error),
-            }
-            tokio::time::sleep(PAUSE).await;
-        };
+        let attempts = (|| self.attempt()).retry(std::iter::repeat(PAUSE));
+        let kind = attempts.notify(|error, _| self.waiting.set(error)).await?;
         if let Some(endpoint) = endpoint {
             endpoint.close().await;
         }

@@ -8,7 +8,8 @@
 //! * Dead nodes and failed disks cannot be listed. `admin status` reports them.
 
 use super::report::Report;
-use crate::retry::retry;
+use crate::chunks::RETRIES;
+use backon::Retryable;
 use holdfast_admin::common::{SERVER_TIMEOUT, ask_map};
 use holdfast_admin::{lost, salvage};
 use holdfast_client::Cluster;
@@ -65,7 +66,7 @@ pub(super) async fn check(cluster: &Cluster, map: &ClusterMap, report: &mut Repo
     let kept = Arc::new(salvage::kept(cluster, map).await.unwrap_or_default());
     let check_node = |id: NodeId| {
         let (cluster, kept) = (cluster.clone(), Arc::clone(&kept));
-        async move { (id, retry(|| account(&cluster, id, &kept)).await) }
+        async move { (id, (|| account(&cluster, id, &kept)).retry(RETRIES).await) }
     };
     let running: JoinSet<_> = map.nodes.keys().copied().map(check_node).collect();
     let mut leftovers = Vec::new();
