@@ -50,12 +50,31 @@ pub enum CaCommand {
 }
 
 /// A kind of server.
-#[derive(Clone, Copy, Debug, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ServerKind {
     /// A metadata server.
     Metadata,
     /// A storage node.
     Storage,
+}
+
+impl ServerKind {
+    /// Both kinds.
+    pub const ALL: [Self; 2] = [Self::Metadata, Self::Storage];
+
+    /// The word for it in commands, and in the names of directories and pods.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Metadata => "metadata",
+            Self::Storage => "storage",
+        }
+    }
+}
+
+impl std::fmt::Display for ServerKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.name())
+    }
 }
 
 /// The subcommands of `holdfast admin token`.

@@ -13,7 +13,7 @@ use crate::directory::Directory;
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_admin::ca::Rotations;
 use holdfast_admin::ca::rotation::{self, CutOff, Rotation};
-use holdfast_args::HelmRotations;
+use holdfast_args::{HelmRotations, ServerKind};
 use holdfast_client::Cluster;
 use holdfast_setup::layout;
 use holdfast_types::NodeId;
@@ -125,11 +125,11 @@ async fn finish(directory: &Directory<'_>, cluster: &Cluster, number: u64, force
 /// The cluster knows nothing of a storage node whose pod has never run, and so would not wait for it.
 async fn check_all_have_joined(directory: &Directory<'_>, cluster: &Cluster) -> Result<()> {
     let status = holdfast_volume::Cluster::status(cluster).await?;
-    for (ordinal, id) in directory.configured("storage")? {
+    for (ordinal, id) in directory.configured(ServerKind::Storage)? {
         ensure!(
             status.storage.iter().any(|node| node.id.0 == id) || status.storage_gone.contains(&NodeId(id)),
             "pod {} has never joined the cluster; get it running, or lower storage.replicas first",
-            directory.pods().name("storage", ordinal)
+            directory.pods().name(ServerKind::Storage, ordinal)
         );
     }
     Ok(())

@@ -6,7 +6,7 @@
 
 use crate::claims;
 use anyhow::{Context, Result, ensure};
-use holdfast_args::{HelmRotations, HelmServers, Sizes};
+use holdfast_args::{HelmRotations, HelmServers, ServerKind, Sizes};
 use holdfast_client::ClusterFile;
 use holdfast_config::Span;
 use holdfast_kubernetes::hooks::{Files, Kubernetes};
@@ -123,9 +123,9 @@ impl<'a> Directory<'a> {
     }
 
     /// The id in each pod's configuration, by ordinal.
-    pub fn configured(&self, kind: &str) -> Result<BTreeMap<u64, u64>> {
+    pub fn configured(&self, kind: ServerKind) -> Result<BTreeMap<u64, u64>> {
         let mut ids = BTreeMap::new();
-        for path in layout::servers(&self.path, kind)? {
+        for path in layout::servers(&self.path, kind.name())? {
             let (id, ordinal) = secrets::identify(&std::fs::read_to_string(path)?)?;
             ids.extend(ordinal.map(|ordinal| (ordinal, id)));
         }
@@ -203,7 +203,8 @@ mod tests {
         let add = |directory: &Path, id, ordinal| {
             let who = holdfast_rpc::PeerIdentity { role: holdfast_rpc::Role::Storage, id };
             let issued = signing::or_local(None, directory, file.cluster, who).expect("the authority signs");
-            layout::add_storage(directory, &file, id, &pods.address("storage", ordinal), &[], &issued).expect("added");
+            layout::add_storage(directory, &file, id, &pods.address(ServerKind::Storage, ordinal), &[], &issued)
+                .expect("added");
         };
         add(first.path(), 102, 2);
         let packed = secrets::pack(first.path()).expect("packed");

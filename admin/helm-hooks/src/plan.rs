@@ -7,6 +7,7 @@
 //! without it.
 
 use anyhow::{Result, bail, ensure};
+use holdfast_args::ServerKind;
 use holdfast_setup::pods;
 use holdfast_types::ShardId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,10 +25,9 @@ pub enum State {
 }
 
 /// The servers of one kind.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Servers {
-    /// `metadata` or `storage`.
-    pub kind: &'static str,
+    pub kind: ServerKind,
     /// The id in each pod's configuration, by ordinal.
     pub configured: BTreeMap<u64, u64>,
     /// The ordinal and state of each server in the cluster, by id.
@@ -56,6 +56,19 @@ pub enum Change {
 }
 
 impl Servers {
+    /// Servers of which only the configuration is known.
+    pub fn new(kind: ServerKind, configured: BTreeMap<u64, u64>) -> Self {
+        Self {
+            kind,
+            configured,
+            members: BTreeMap::new(),
+            gone: BTreeSet::new(),
+            is_managed_by_hand: false,
+            terminating: BTreeSet::new(),
+            fragile: None,
+        }
+    }
+
     fn unused_id(&self, ordinal: u64) -> u64 {
         let is_used = |id: &u64| {
             self.members.contains_key(id) || self.gone.contains(id) || self.configured.values().any(|other| other == id)
@@ -157,7 +170,7 @@ mod tests {
     fn running(count: u64) -> Servers {
         let configured = (1..=count).map(|id| (id, id)).collect();
         let members = (1..=count).map(|id| (id, (id, State::Up))).collect();
-        Servers { kind: "storage", configured, members, ..Servers::default() }
+        Servers { members, ..Servers::new(ServerKind::Storage, configured) }
     }
 
     #[test]

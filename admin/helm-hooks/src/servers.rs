@@ -10,7 +10,7 @@ use crate::claims;
 use crate::directory::Directory;
 use crate::plan::{Change, Servers, State, new_shard_pods};
 use anyhow::{Context, Result, bail, ensure};
-use holdfast_args::HelmServers;
+use holdfast_args::{HelmServers, ServerKind};
 use holdfast_client::{Cluster, MetadataAddress};
 use holdfast_kubernetes::hooks::Kubernetes;
 use holdfast_rpc::{PeerIdentity, Role};
@@ -30,10 +30,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Creates the cluster's Secrets, or changes the cluster.
 pub async fn reconcile(kubernetes: &Kubernetes, wanted: &HelmServers) -> Result<()> {
     let Some(directory) = Directory::open(kubernetes, wanted).await? else { return Ok(()) };
-    let metadata = directory.configured("metadata")?;
-    let storage = directory.configured("storage")?;
+    let metadata = directory.configured(ServerKind::Metadata)?;
+    let storage = directory.configured(ServerKind::Storage)?;
     for (kind, pods, bytes) in
-        [("metadata", &metadata, wanted.metadata_size), ("storage", &storage, wanted.storage_size)]
+        [(ServerKind::Metadata, &metadata, wanted.metadata_size), (ServerKind::Storage, &storage, wanted.storage_size)]
     {
         let Some(bytes) = bytes else { continue };
         for ordinal in pods.keys() {
@@ -64,13 +64,15 @@ pub async fn reconcile(kubernetes: &Kubernetes, wanted: &HelmServers) -> Result<
         Err(error) => return Err(error.context(format!("cannot change the servers ({last} storage nodes) now"))),
     };
     for old in &wanted.replace_metadata {
-        release.apply("metadata", release.replacement(release.metadata(ServerId(*old)).await?, *old).await?).await?;
+        release
+            .apply(ServerKind::Metadata, release.replacement(release.metadata(ServerId(*old)).await?, *old).await?)
+            .await?;
     }
     release.add_shards(new_pods, wanted.metadata.into()).await?;
     for old in &wanted.replace_storage {
-        release.apply("storage", release.replacement(release.storage().await?, *old).await?).await?;
+        release.apply(ServerKind::Storage, release.replacement(release.storage().await?, *old).await?).await?;
     }
-    release.apply("storage", release.storage().await?.resize(wanted.storage.into(), copies.into())?).await
+    release.apply(ServerKind::Storage, release.storage().await?.resize(wanted.storage.into(), copies.into())?).await
 }
 
 /// A running release.
@@ -99,8 +101,8 @@ impl Release<'_> {
     async fn metadata(&self, old: ServerId) -> Result<Servers> {
         let records = self.status().await?.metadata;
         let shards = self.cluster.shards(LEADER_TIMEOUT).await?;
-        let configured = self.directory.configured("metadata")?;
-        let mut servers = Servers { kind: "metadata", configured, ..Servers::default() };
+        let configured = self.directory.configured(ServerKind::Metadata)?;
+        let mut servers = Servers::new(ServerKind::Metadata, configured);
         for record in &records {
             let is_superseded =
                 records.iter().any(|other| other.place == ServerPlace::Joining { replaces: Some(record.id) });
@@ -139,13 +141,11 @@ impl Release<'_> {
         });
         let waiting = status.groups_waiting;
         Ok(Servers {
-            kind: "storage",
-            configured: self.directory.configured("storage")?,
             members: members.collect(),
             is_managed_by_hand: !self.directory.has_authority(),
             gone: status.storage_gone.iter().map(|id| id.0).collect(),
             fragile: (waiting > 0).then(|| format!("{waiting} groups have too few replicas, and may need its disk")),
-            ..Servers::default()
+            ..Servers::new(ServerKind::Storage, self.directory.configured(ServerKind::Storage)?)
         })
     }
 
@@ -160,14 +160,14 @@ impl Release<'_> {
     }
 
     /// Fails if the chart has found that a new claim would be a Holdfast volume.
-    fn check_new_disk(&self, kind: &str) -> Result<()> {
-        match if kind == "metadata" { &self.wanted.no_new_metadata } else { &self.wanted.no_new_storage } {
+    fn check_new_disk(&self, kind: ServerKind) -> Result<()> {
+        match if kind == ServerKind::Metadata { &self.wanted.no_new_metadata } else { &self.wanted.no_new_storage } {
             Some(reason) => bail!("{reason}. Change the servers in a later upgrade"),
             None => Ok(()),
         }
     }
 
-    async fn apply(&self, kind: &str, changes: impl IntoIterator<Item = Change>) -> Result<()> {
+    async fn apply(&self, kind: ServerKind, changes: impl IntoIterator<Item = Change>) -> Result<()> {
         for change in changes {
             ensure!(
                 self.directory.has_authority() || matches!(change, Change::Remove { .. } | Change::Keep { .. }),
@@ -197,27 +197,28 @@ impl Release<'_> {
 
     /// Gives a pod the configuration and certificate of a new server, in the unpacked directory only. A metadata server
     /// joins the shard of the pod's former server, unless `new` describes it.
-    async fn configure(&self, kind: &str, ordinal: u64, id: u64, new: Option<NewServer>) -> Result<()> {
+    async fn configure(&self, kind: ServerKind, ordinal: u64, id: u64, new: Option<NewServer>) -> Result<()> {
         let path = self.directory.path();
         let address = self.directory.pods().address(kind, ordinal);
         let mut file = self.directory.cluster_file()?;
         let former = self.directory.configured(kind)?.remove(&ordinal);
-        if kind == "metadata" {
+        if kind == ServerKind::Metadata {
             file.metadata.retain(|server| server.address != address);
             file.metadata.push(MetadataAddress { id, address: address.clone() });
             layout::rewrite(&path.join(layout::CLUSTER_FILE), &file.metadata)?;
         }
         if former != Some(id) {
-            let who = PeerIdentity { role: if kind == "metadata" { Role::Metadata } else { Role::Storage }, id };
+            let who =
+                PeerIdentity { role: if kind == ServerKind::Metadata { Role::Metadata } else { Role::Storage }, id };
             let issued = signing::obtain(&self.cluster, path, file.cluster, who).await?;
-            if kind == "metadata" {
+            if kind == ServerKind::Metadata {
                 let shard = self.directory.shards()?.remove(&ordinal).unwrap_or(ShardId::VOLUMES);
                 let new = new.unwrap_or(NewServer { server: ServerId(id), address, shard, founds: false });
                 layout::add_metadata(path, &file, &new, &issued)?;
             } else {
                 layout::add_storage(path, &file, id, &address, &[], &issued)?;
             }
-            former.map_or(Ok(()), |former| layout::retire(path, kind, former))?;
+            former.map_or(Ok(()), |former| layout::retire(path, kind.name(), former))?;
         }
         println!("pod {} is {kind} server {id}", self.directory.pods().name(kind, ordinal));
         Ok(())
@@ -226,14 +227,14 @@ impl Release<'_> {
     /// Announces the servers of new shards, and configures their pods. They join once Helm has started those.
     async fn add_shards(&self, pods: Vec<(u64, ShardId)>, replicas: u64) -> Result<()> {
         for (ordinal, shard) in &pods {
-            self.check_new_disk("metadata")?;
-            let address = self.directory.pods().address("metadata", *ordinal);
+            self.check_new_disk(ServerKind::Metadata)?;
+            let address = self.directory.pods().address(ServerKind::Metadata, *ordinal);
             let founds = (ordinal - 1) % replicas == 0;
             let new = NewServer { server: ServerId(*ordinal), address, shard: *shard, founds };
             // The request comes first: a run that is interrupted before the Secret is saved repeats it.
             let added = self.request(new.clone().request(None)).await;
             added.with_context(|| format!("cannot add metadata shard {}", shard.0))?;
-            self.configure("metadata", *ordinal, *ordinal, Some(new)).await?;
+            self.configure(ServerKind::Metadata, *ordinal, *ordinal, Some(new)).await?;
         }
         if pods.is_empty() { Ok(()) } else { self.directory.save().await }
     }
@@ -256,7 +257,7 @@ impl Release<'_> {
         self.directory.save().await
     }
 
-    async fn replace(&self, kind: &str, ordinal: u64, old: u64, new: u64) -> Result<()> {
+    async fn replace(&self, kind: ServerKind, ordinal: u64, old: u64, new: u64) -> Result<()> {
         let pods = self.directory.pods();
         let claim = pods.claim(kind, ordinal);
         let is_resumed = self.directory.configured(kind)?.get(&ordinal) == Some(&new);
@@ -270,7 +271,7 @@ impl Release<'_> {
         if !is_resumed || self.kubernetes.is_claim_terminating(&claim).await? != Some(false) {
             self.kubernetes.delete_pod(&pods.name(kind, ordinal)).await?;
         }
-        if kind == "storage" {
+        if kind == ServerKind::Storage {
             // The cluster copies the data and removes the old node by itself, which may take hours.
             return self.place(old, StoragePlace::Leaving { successor: Some(NodeId(new)) }).await;
         }

@@ -16,8 +16,8 @@
 use crate::pods::{self, Pods};
 use crate::{encryption, ports, random, signing};
 use anyhow::{Context, Result, bail, ensure};
-use holdfast_args::Sizes;
 use holdfast_args::hosts::{self, Addresses, Host};
+use holdfast_args::{ServerKind, Sizes};
 use holdfast_client::{ClusterFile, MetadataAddress, TlsFiles};
 use holdfast_config::{Checked as _, Size, Span};
 use holdfast_metadata_server::disk;
@@ -111,9 +111,9 @@ impl Plan<'_> {
             Places::Hosts(_) => addresses.next(number, free),
             Places::Pods(pods) => Ok(pods.address(kind, u64::from(number))),
         };
-        let metadata = (1..).zip(&ports.metadata).map(|(n, free)| address("metadata", n, free.1));
+        let metadata = (1..).zip(&ports.metadata).map(|(n, free)| address(ServerKind::Metadata, n, free.1));
         let metadata = metadata.collect::<Result<_>>()?;
-        let storage = (1..).zip(&ports.storage).map(|(n, free)| address("storage", n, free.1));
+        let storage = (1..).zip(&ports.storage).map(|(n, free)| address(ServerKind::Storage, n, free.1));
         Ok((metadata, storage.collect::<Result<_>>()?))
     }
 

@@ -10,6 +10,7 @@
 //! * `deploy/kubernetes` uses the same names, ports and paths; `tests/deploy` compares them.
 
 use anyhow::{Result, ensure};
+use holdfast_args::ServerKind;
 use holdfast_metadata_server::config as metadata;
 use holdfast_storage_server::config as storage;
 use holdfast_types::escape::quote;
@@ -56,9 +57,12 @@ impl Pods {
     }
 
     /// The address at which peers reach a server.
-    pub fn address(&self, kind: &str, number: u64) -> String {
+    pub fn address(&self, kind: ServerKind, number: u64) -> String {
         let Self { release, namespace } = self;
-        let port = if kind == "metadata" { METADATA_PORT } else { STORAGE_PORT };
+        let port = match kind {
+            ServerKind::Metadata => METADATA_PORT,
+            ServerKind::Storage => STORAGE_PORT,
+        };
         format!("{release}-{kind}-{number}.{release}-{kind}.{namespace}.svc:{port}")
     }
 
@@ -75,19 +79,19 @@ impl Pods {
     }
 
     /// The name of a server's pod.
-    pub fn name(&self, kind: &str, ordinal: u64) -> String {
+    pub fn name(&self, kind: ServerKind, ordinal: u64) -> String {
         format!("{}-{kind}-{ordinal}", self.release)
     }
 
     /// The name of the claim for a server's disk.
-    pub fn claim(&self, kind: &str, ordinal: u64) -> String {
+    pub fn claim(&self, kind: ServerKind, ordinal: u64) -> String {
         format!("data-{}", self.name(kind, ordinal))
     }
 
     /// Whether this is the name of a server's claim.
     pub fn is_claim(&self, name: &str) -> bool {
         let ordinal = name.rsplit('-').next().and_then(|ordinal| ordinal.parse::<u64>().ok());
-        ordinal.is_some_and(|ordinal| ["metadata", "storage"].iter().any(|kind| self.claim(kind, ordinal) == name))
+        ordinal.is_some_and(|ordinal| ServerKind::ALL.into_iter().any(|kind| self.claim(kind, ordinal) == name))
     }
 
     /// The ordinal in a pod's address. `None` for any other address.
@@ -150,8 +154,8 @@ mod tests {
     #[test]
     fn pod_addresses_round_trip_and_invalid_names_are_refused() {
         let pods = Pods::new("holdfast", "files").expect("valid names");
-        assert_eq!(pods.address("storage", 2), "holdfast-storage-2.holdfast-storage.files.svc:4200");
-        assert_eq!(Pods::of_address(&pods.address("metadata", 1)), Some(pods));
+        assert_eq!(pods.address(ServerKind::Storage, 2), "holdfast-storage-2.holdfast-storage.files.svc:4200");
+        assert_eq!(Pods::of_address(&pods.address(ServerKind::Metadata, 1)), Some(pods));
         for other in ["10.0.0.1:4100", "holdfast-storage-2:4200", "a.b.c.example.org:1"] {
             assert_eq!(Pods::of_address(other), None, "{other}");
         }

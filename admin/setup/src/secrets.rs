@@ -3,6 +3,7 @@
 use crate::layout;
 use crate::pods::Pods;
 use anyhow::{Context, Result, ensure};
+use holdfast_args::ServerKind;
 use holdfast_client::ClusterFile;
 use holdfast_metadata_server::SEED;
 use serde_json::{Value, json};
@@ -36,9 +37,9 @@ pub fn pack(directory: &Path) -> Result<Value> {
         )
     })?;
     let mut items = Vec::new();
-    for kind in ["metadata", "storage"] {
+    for kind in ServerKind::ALL {
         let mut data = serde_json::Map::new();
-        for config in layout::servers(directory, kind)? {
+        for config in layout::servers(directory, kind.name())? {
             let at = config.parent().context("config.toml has no parent directory")?;
             // Of several servers at one pod's address, the last has replaced the others.
             let (id, ordinal) = identify(&std::fs::read_to_string(&config)?)?;
@@ -50,7 +51,7 @@ pub fn pack(directory: &Path) -> Result<Value> {
                 put(&mut data, format!("{pod}.{SEED}"), &at.join(SEED))?;
             }
         }
-        items.push(secret(&pods, kind, data)?);
+        items.push(secret(&pods, kind.name(), data)?);
     }
     let mut data = serde_json::Map::new();
     put(&mut data, layout::CLUSTER_FILE.into(), &directory.join(layout::CLUSTER_FILE))?;
@@ -139,11 +140,11 @@ mod tests {
         let issued = |role| authority.issue(holdfast_rpc::PeerIdentity { role, id: 4 }).expect("issued");
         let node = issued(holdfast_rpc::Role::Storage);
         let server = issued(holdfast_rpc::Role::Metadata);
-        layout::add_storage(folder.path(), &file, 4, &pods.address("storage", 4), &[], &node).expect("added");
+        layout::add_storage(folder.path(), &file, 4, &pods.address(ServerKind::Storage, 4), &[], &node).expect("added");
         let (server_id, shard) = (holdfast_types::ServerId(4), holdfast_types::ShardId::VOLUMES);
         let new = holdfast_wire::shards::NewServer {
             server: server_id,
-            address: pods.address("metadata", 4),
+            address: pods.address(ServerKind::Metadata, 4),
             shard,
             founds: false,
         };

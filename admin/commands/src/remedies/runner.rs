@@ -1,6 +1,7 @@
 //! What runs one server, and the commands that start it and show its log. Pure.
 
 use holdfast_args::DIRECTORY_DEFAULT;
+use holdfast_args::ServerKind;
 use holdfast_setup::layout::kind_and_id;
 use holdfast_setup::pods::Pods;
 use holdfast_types::escape::quote;
@@ -25,7 +26,12 @@ impl Runner {
     /// `None` unless the address is a pod's.
     pub fn of_pod(server: Holder, address: &str) -> Option<Self> {
         let pods = Pods::of_address(address)?;
-        let name = pods.name(kind_and_id(server).0, Pods::ordinal(address)?);
+        let kind = match server {
+            Holder::Metadata(_) => ServerKind::Metadata,
+            Holder::Storage(_) => ServerKind::Storage,
+            Holder::Client(_) | Holder::Admin(_) => return None,
+        };
+        let name = pods.name(kind, Pods::ordinal(address)?);
         Some(Self::Pod { kubectl: pods.kubectl(), name: quote(&name) })
     }
 

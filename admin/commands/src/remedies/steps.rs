@@ -1,6 +1,7 @@
 //! Which commands belong to which finding. Pure.
 
 use super::runner::Runner;
+use holdfast_args::ServerKind;
 use holdfast_host::Managed;
 use holdfast_metadata_server::health::{
     AWAITS_HOST, DISK_FIRST, IS_REPLACED, KEY_FIRST, LACKS_HOST, SPREAD_VOTES, WITHOUT_MAJORITY,
@@ -240,7 +241,7 @@ impl Remedies {
         match &self.tool {
             Tool::Admin => match self.next_pod() {
                 Some((pods, ordinal)) => {
-                    let address = quote(&pods.address("storage", ordinal));
+                    let address = quote(&pods.address(ServerKind::Storage, ordinal));
                     Step::new("Add a node", format!("holdfast admin storage add {ordinal} {address}"))
                 }
                 None => Step::new(
@@ -326,7 +327,7 @@ mod tests {
     #[test]
     fn a_pod_is_named_by_its_ordinal_and_replaced_by_helm() {
         let pods = Pods::new("files", "team").expect("valid names");
-        let address = pods.address("storage", 3);
+        let address = pods.address(ServerKind::Storage, 3);
         let node = Server { runner: Runner::of_pod(NODE, &address), ..Server::new(NODE, &address) };
         assert_eq!(
             commands(Tool::Helm(pods.clone()), node.clone(), Code::NodeDown, "storage node 103"),
