@@ -18,7 +18,7 @@ pub fn create_next(directory: &Path, cluster: ClusterId) -> Result<Authority> {
     let folder = directory.join("ca");
     ensure!(
         folder.is_dir(),
-        "{} does not exist; run this where `init` was run, or create that directory to keep the new key here",
+        "{} does not exist; run this on the host that has it, or create that directory to keep the new key here",
         folder.display()
     );
     let next = Authority::create(cluster)?;
