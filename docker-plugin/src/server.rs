@@ -3,6 +3,9 @@
 //! * The socket file stays when the plugin ends. An engine that finds it retries for 30 s, so a restart of the plugin
 //!   fails no container's start.
 //! * A call runs to its end even if the engine disconnects. The handler is told, and decides what to do.
+//!
+//! `axum` does not fit: it has no limit on connections, and its handlers cannot close one without an answer, which
+//! [`api::is_emptied_get`] needs.
 
 use crate::api::{self, Answer, MEDIA_TYPE};
 use crate::engine::Engine;

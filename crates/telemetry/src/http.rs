@@ -4,6 +4,8 @@
 //!   fails). Both answer 200, or 503 with the reason.
 //! * The endpoints are read-only and expose no secrets. They are not encrypted, so they listen on loopback by default.
 //! * A slow or idle client holds one of a few connections, for a bounded time.
+//!
+//! `axum::serve` limits neither the number nor the age of connections. A listener that adds both is longer than this.
 
 use crate::metrics::{Registry, text};
 use bytes::Bytes;
