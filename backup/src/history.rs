@@ -55,7 +55,7 @@ impl<'a> Line<'a> {
         backups.sort_by_key(|backup| (backup.origin.order(), backup.sequence, backup.origin.taken, backup.id));
         // The times alone could come from a wrong clock, and the sequence alone from a backup of an old snapshot.
         let is_ordered_by_time =
-            backups.windows(2).any(|pair| went_back(pair[1], pair[0]) && pair[0].sequence > pair[1].sequence);
+            backups.array_windows().any(|[first, next]| went_back(next, first) && first.sequence > next.sequence);
         if is_ordered_by_time {
             backups.sort_by_key(|backup| backup.origin.taken);
         }

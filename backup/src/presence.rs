@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use tokio::task::AbortHandle;
 
 /// How often a marker is rewritten.
-const HEARTBEAT: Duration = Duration::from_secs(60);
+const HEARTBEAT: Duration = Duration::from_mins(1);
 
 /// This command's marker. If it is dropped, the marker stays and ages.
 pub struct Presence {

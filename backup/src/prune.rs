@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The default of [`Prune::abandon_after`]: ten missed heartbeats.
-pub const ABANDON_AFTER: Duration = Duration::from_secs(600);
+pub const ABANDON_AFTER: Duration = Duration::from_mins(10);
 
 /// A prune to make. The default removes no backup.
 #[derive(Clone, Debug)]

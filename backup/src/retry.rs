@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const ATTEMPT: Duration = Duration::from_secs(10);
 const ATTEMPT_PER_MIB: Duration = Duration::from_secs(4);
 /// No attempt begins later than this after the first, or than four times the first one's limit.
-const PATIENCE: Duration = Duration::from_secs(300);
+const PATIENCE: Duration = Duration::from_mins(5);
 /// The first and the longest pause between attempts.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// The attempts and the time for a server that has never answered.

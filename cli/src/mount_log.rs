@@ -10,7 +10,7 @@ use std::time::Duration;
 /// A log above this size is cut to its last quarter. That is days of warnings, at one a second.
 const BYTES_MAX: u64 = 64 << 20;
 const MODE: u32 = 0o600;
-const PAUSE: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_mins(1);
 
 /// Opens a log that only its owner can read, in such a way that a process can cut it through its standard error. The
 /// lines of earlier mounts stay, because they may be the only report of lost writes.

@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 /// As many as the cluster keeps.
 pub const EVENTS_MAX: usize = 4096;
 /// The copy is read anew after this time, because a restore of the metadata replaces the list.
-const COPY_LIFE: Duration = Duration::from_secs(60);
+const COPY_LIFE: Duration = Duration::from_mins(1);
 
 /// The copy. Clones share it.
 #[derive(Clone, Default)]

@@ -37,7 +37,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between attempts to register this node.
 const PAUSE: Duration = Duration::from_secs(1);
 /// The pause between checks that this node has not lost its place in the registry.
-const REGISTER_AGAIN: Duration = Duration::from_secs(300);
+const REGISTER_AGAIN: Duration = Duration::from_mins(5);
 /// How long a stop waits to record itself in the registry.
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The directory for files that need not survive a reboot.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tonic::Status;
 
 /// The time between two sweeps of temporary snapshots: far longer than a clone needs one.
-const SWEEP_PAUSE: Duration = Duration::from_secs(300);
+const SWEEP_PAUSE: Duration = Duration::from_mins(5);
 
 pub(crate) fn snapshot(of: &holdfast_volume::Snapshot) -> Snapshot {
     Snapshot {

@@ -33,7 +33,7 @@ const CALLS_MAX: u32 = 256;
 /// The largest request in bytes. A request holds only a name, an id and a few options.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// How long calls in flight may take at shutdown: a little less than systemd waits.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
+const FINISH_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Serves until `stop` becomes true, then finishes the calls in flight.
 pub async fn serve<V: Volumes>(listener: UnixListener, plugin: Arc<Plugin<V>>, mut stop: watch::Receiver<bool>) {

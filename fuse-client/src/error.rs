@@ -8,7 +8,7 @@ use holdfast_telemetry::http::ListenError;
 use std::time::Duration;
 
 /// The time limit of the final flush.
-pub const FLUSH_DEADLINE: Duration = Duration::from_secs(60);
+pub const FLUSH_DEADLINE: Duration = Duration::from_mins(1);
 
 /// Why a mount could not start, or ended with an error.
 #[derive(Debug, thiserror::Error)]

@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long a request waits for its verdict: as long as the Docker engine waits for a mount.
-const VERDICT_TIMEOUT: Duration = Duration::from_secs(120);
+const VERDICT_TIMEOUT: Duration = Duration::from_mins(2);
 /// How often a waiting thread checks whether its caller was killed, or retries a restarted plugin.
 const POLL: Duration = Duration::from_millis(100);
 

@@ -51,7 +51,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The longest pause while the mount is shutting down.
 const PAUSE_ENDS: Duration = Duration::from_millis(500);
 /// A crash within this time may have been caused by a request that was in flight when the worker started.
-const SUSPICIOUS: Duration = Duration::from_secs(60);
+const SUSPICIOUS: Duration = Duration::from_mins(1);
 /// How long workers may fail to shut a mount down before it is abandoned. Callers often send `SIGKILL` after 30 s.
 const ENDS_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often to check for a worker that has exited but cannot be reaped yet.

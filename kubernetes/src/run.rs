@@ -31,7 +31,7 @@ const POLL_MAX: Duration = Duration::from_secs(2);
 /// How often the leader looks at the verdicts, which takes no request.
 const DISPATCH: Duration = Duration::from_millis(100);
 /// How long a loop must keep failing before it logs a warning. An install or an election takes less.
-const COMPLAIN_AFTER: Duration = Duration::from_secs(60);
+const COMPLAIN_AFTER: Duration = Duration::from_mins(1);
 
 /// Settings of the failover controller.
 #[derive(Clone, Debug)]

@@ -14,7 +14,7 @@ pub const CLUSTER_DEFAULT: &str = "/etc/holdfast/cluster.toml";
 /// The replicas of each chunk, unless `--replicas` says otherwise.
 pub const REPLICAS_DEFAULT: u32 = 3;
 /// How long a token lasts by default.
-pub const TOKEN_LIFETIME: Span = Span(Duration::from_secs(3600));
+pub const TOKEN_LIFETIME: Span = Span(Duration::from_hours(1));
 
 /// `holdfast host`
 #[derive(Debug, Args)]

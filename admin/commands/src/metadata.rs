@@ -22,7 +22,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 /// How long a server may take to leave.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
+const LEAVE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Fetches the leader's list of metadata servers, and tells `cluster` their addresses.
 async fn records(cluster: &Cluster) -> Result<Vec<ServerRecord>> {

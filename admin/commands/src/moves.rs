@@ -160,7 +160,7 @@ async fn bytes_needed(cluster: &Cluster, record: &VolumeRecord, files_bytes: u64
     let exclusive: u64 = own.iter().filter_map(|snapshot| held.get(&snapshot.id)).sum();
     // That leaves out what several snapshots share. But whatever one holds beyond the size of the next is not in the next.
     let sizes: Vec<u64> = own.iter().map(|snapshot| snapshot.bytes).chain([files_bytes]).collect();
-    let removed: u64 = sizes.windows(2).map(|pair| pair[0].saturating_sub(pair[1])).sum();
+    let removed: u64 = sizes.array_windows().map(|[before, after]| before.saturating_sub(*after)).sum();
     Ok(files_bytes + exclusive.max(removed))
 }
 

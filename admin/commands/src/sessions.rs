@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// How long storage nodes may take to acknowledge a fence. Longer than it takes to evict an unresponsive node.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const FENCE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// One entry of `sessions --json`, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 /// The pause between two rounds.
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long the rounds may find the same number of chunks.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_mins(1);
 
 /// Returns once the storage nodes list no given-up block that the volume or its snapshots read.
 pub async fn accept(cluster: &Cluster, volume: &VolumeRecord, output: Output) -> Result<()> {

@@ -29,7 +29,7 @@ const VERIFIED_BYTES_MAX: u64 = 64 << 20;
 /// So many chunks fit into that, whatever their lengths.
 const LIST_VERIFIED: u32 = (VERIFIED_BYTES_MAX / CHUNK_BYTES) as u32;
 /// How long a node may take to list them.
-const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+const LIST_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a leader may take to answer, including an election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// How long the controllers may take to see their changed Secret. A kubelet looks every 60 to 90 s, and Helm waits for
 /// five minutes by default.
-const SECRET_DELAY_MAX: Duration = Duration::from_secs(180);
+const SECRET_DELAY_MAX: Duration = Duration::from_mins(3);
 
 /// One half of a rotation, with the rotation's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

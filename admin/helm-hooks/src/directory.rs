@@ -22,7 +22,7 @@ use std::time::Duration;
 /// The defaults of `holdfast init`.
 const REPLICAS: u32 = 3;
 const GROUPS: u32 = 256;
-const OUT_AFTER: Span = Span(Duration::from_secs(600));
+const OUT_AFTER: Span = Span(Duration::from_mins(10));
 
 /// The unpacked directory.
 pub struct Directory<'a> {

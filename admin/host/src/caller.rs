@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 /// How long all registrars may be unreachable, how long the cluster may lack a leader, and how long one attempt may
 /// take.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(10);
-const BUSY_MAX: Duration = Duration::from_secs(60);
+const BUSY_MAX: Duration = Duration::from_mins(1);
 const ATTEMPT: Duration = Duration::from_secs(30);
 /// How long a registrar may take to follow a change of the authority.
 const DISTRUSTED_MAX: Duration = Duration::from_secs(6);

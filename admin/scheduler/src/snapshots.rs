@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// The pause between two sweeps. It grows with the time that listing takes, which then stays under 1 % of the time.
-const SWEEP_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const SWEEP_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
 
 /// The name of a run's snapshot, such as `auto-20270301T120000Z-17`. The number keeps it unique if the clock goes back.
 pub fn name_of(task: Task, run: &Run) -> String {

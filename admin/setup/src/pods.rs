@@ -24,7 +24,7 @@ const TELEMETRY_PORT: u16 = 9100;
 /// The data directory in a pod. It is a subdirectory of the disk, beside `lost+found`.
 pub(crate) const DATA: &str = "/var/lib/holdfast/data";
 /// How long after `init` a metadata server may start without data. Allows for a deployment pipeline with reviews.
-const FIRST_START: Duration = Duration::from_secs(24 * 3600);
+const FIRST_START: Duration = Duration::from_hours(24);
 /// The distance between the ids of one pod's servers.
 const ID_STEP: usize = 100;
 

@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 /// How long a request waits for a leader.
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a call waits for the cluster. It rides out an election or a restart.
-const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+const CALL_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long a session that has nothing worth keeping may take to end. After that it is fenced.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time between two looks at whether a fence is committed.

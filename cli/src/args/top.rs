@@ -8,7 +8,7 @@ use std::time::Duration;
 
 fn interval(text: &str) -> Result<Duration, String> {
     let Span(interval) = text.parse().map_err(|error: UnitError| error.to_string())?;
-    let allowed = Duration::from_millis(100)..=Duration::from_secs(3600);
+    let allowed = Duration::from_millis(100)..=Duration::from_hours(1);
     if allowed.contains(&interval) { Ok(interval) } else { Err("it must be between 100ms and 1h".into()) }
 }
 

@@ -9,7 +9,7 @@ use holdfast_types::escape;
 use std::time::{Duration, Instant};
 
 /// How long the cache may write nothing although fills are waiting. It outlasts the count of a million entries.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 const POLL: Duration = Duration::from_millis(5);
 
 pub(super) struct Link {

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 /// How often the limits are checked without a fill. Other programs may have filled the disk.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// A problem is logged at most this often.
-const WARN_EVERY: Duration = Duration::from_secs(300);
+const WARN_EVERY: Duration = Duration::from_mins(5);
 
 /// A longer queue shows that the disk is slower than the network. `holdfast cache warm` keeps it shorter.
 const DIRECT_QUEUED_BYTES_MAX: u64 = 32 * MIB;

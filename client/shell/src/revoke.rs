@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// How long storage nodes may take to acknowledge a fence. Longer than it takes to evict an unresponsive node.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const FENCE_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a follower may take to apply what is committed.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(2);
 const FOLLOWER_PAUSE: Duration = Duration::from_millis(20);

@@ -37,7 +37,7 @@ use tokio::runtime::Handle;
 const STORAGE_LANES: usize = 3;
 /// A connection to a storage node is closed after this long without a call. That outlasts the pauses of a program that
 /// syncs every 30 s, and costs any other one handshake a minute at most.
-const STORAGE_UNUSED_MAX: Duration = Duration::from_secs(60);
+const STORAGE_UNUSED_MAX: Duration = Duration::from_mins(1);
 /// Maximum bytes in flight per connection.
 const STORAGE_LANE_BYTES: u64 = 32 << 20;
 /// Delay before an immediate failure is reported, which prevents tight retry loops.

@@ -26,7 +26,7 @@ const STALE: Duration = Duration::from_secs(6);
 const LOOK: Duration = Duration::from_millis(500);
 const _: () = assert!(IDLE_BEAT.as_millis() <= PATIENCE.as_millis(), "the first wait after a rest is reported on time");
 /// A wait is logged again after the first of these times if its description has changed, and else after the second.
-const REPEAT: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(60);
+const REPEAT: Range<Duration> = Duration::from_secs(3)..Duration::from_mins(1);
 
 /// Something that a mount is waiting for.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -22,7 +22,7 @@ pub const PAGE: u32 = 1000;
 /// the reason.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long storage nodes may take to acknowledge a fence. Longer than it takes to remove a silent node.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const FENCE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Why a request to the cluster failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -30,7 +30,7 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 
 /// The time between two readings of the key source, and the same while a key is missing.
-const READ_EVERY: Duration = Duration::from_secs(3600);
+const READ_EVERY: Duration = Duration::from_hours(1);
 const READ_AGAIN: Duration = Duration::from_secs(5);
 /// The first pause before a report is repeated, for a metadata server that is new or was down. It doubles up to
 /// `REPORT_EVERY`.

@@ -26,9 +26,9 @@ const DESCRIPTORS_ENOUGH: usize = 16;
 const TRIAL_NAME: &str = "space-trial";
 const TRIAL_BYTES: usize = 1 << 20;
 /// The longest wait before a restart.
-const WAIT_MAX: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_mins(2);
 /// After this long without a restart, earlier restarts no longer lengthen the wait.
-const FORGOTTEN: Duration = Duration::from_secs(600);
+const FORGOTTEN: Duration = Duration::from_mins(10);
 
 /// What a failed operation lacked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

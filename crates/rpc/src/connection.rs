@@ -26,7 +26,7 @@ use tokio::io::AsyncRead;
 /// How long an end that has finished sending waits for the other to close.
 const LINGER: Duration = Duration::from_millis(500);
 /// The deadline assumed for a request that has none.
-const DEADLINE_NONE: Duration = Duration::from_secs(3600);
+const DEADLINE_NONE: Duration = Duration::from_hours(1);
 
 /// Which end of a connection we are.
 #[derive(Clone, Copy)]

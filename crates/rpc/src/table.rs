@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 /// The unit in which `Bounds::bytes_max` is counted. Each frame costs one extra unit, which also limits empty frames.
 pub(crate) const UNIT_BYTES: u64 = 1024;
 /// The longest timeout of a call.
-pub(crate) const DEADLINE_MAX: Duration = Duration::from_secs(3600);
+pub(crate) const DEADLINE_MAX: Duration = Duration::from_hours(1);
 /// Limits of one batch for the writer: enough to fill a socket, yet small enough that cancelled calls stay unsent.
 const BATCH_BYTES: u64 = 1 << 20;
 const BATCH_FRAMES: usize = 256;

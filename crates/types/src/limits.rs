@@ -81,7 +81,7 @@ pub const NODE_SUSPECT_AFTER: Duration = Duration::from_millis(750);
 /// How long a primary waits for a member before it requests the member's removal from the view.
 pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Default time after which an absent disk is marked out and its data is rebuilt on other disks.
-pub const OUT_AFTER: Duration = Duration::from_secs(600);
+pub const OUT_AFTER: Duration = Duration::from_mins(10);
 /// When a group has lost all members of its last view, as in a power loss, and enough have returned to restart it: how
 /// long the leader waits for the others, to spare them a resync.
 pub const REFORM_TIMEOUT: Duration = Duration::from_secs(3);

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 /// A browser without a call for this long is closed.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_MAX: Duration = Duration::from_mins(1);
 /// A browser makes way for another once it has had no call for this long, or has had its [`TURN`]. Each new session is
 /// a new cluster map, so too many readers must not replace each other's browsers at every call.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -31,7 +31,7 @@ const OPEN_BURST: u32 = 64;
 /// How often a call looks for a browser that can make way.
 const POLL: Duration = Duration::from_millis(5);
 /// How long a closed browser waits for the end of its session. That ends with the mount's at the latest.
-const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(60);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A browser's client. `None` until the attempt to open it is over.
 type Connected = Option<Result<Client, ClientError>>;

@@ -37,7 +37,7 @@ const EVICTED_DIRECTORIES_MAX: usize = 256;
 /// A directory with so many changes in a batch loses its unused entries too, if they alone keep it in the kernel. That
 /// costs a listing and their pages, so it happens at most once in [`FLOOD_PAUSE`].
 const FLOOD_CHANGES: usize = 64;
-const FLOOD_PAUSE: Duration = Duration::from_secs(60);
+const FLOOD_PAUSE: Duration = Duration::from_mins(1);
 
 /// How a directory without a recorded place was found.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -22,7 +22,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 /// How long a watch that was found is taken to last.
 const FOUND_LASTS: Duration = Duration::from_secs(10);
 /// The time between searches that have failed.
-const FAILURE_LASTS: Duration = Duration::from_secs(60);
+const FAILURE_LASTS: Duration = Duration::from_mins(1);
 
 /// The watches on one file system.
 pub(super) struct Watches {

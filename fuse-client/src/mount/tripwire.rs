@@ -37,7 +37,7 @@ const BLOCK_BYTES: usize = 4096;
 /// How often a request for a flush is repeated, because a worker may have died with it.
 const REPEAT: Duration = Duration::from_millis(500);
 /// How long a write waits for its flush: as long as `umount` does.
-const WRITE_WAIT: Duration = Duration::from_secs(60);
+const WRITE_WAIT: Duration = Duration::from_mins(1);
 /// How long a write waits after the one before it has timed out. One sync writes the block twice.
 const OVERDUE_WAIT: Duration = Duration::from_secs(2);
 

@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// The pause between two updates of the Secret, once the cluster issues credentials.
 const REFRESH: Duration = Duration::from_secs(30);
 /// The pause between two looks for deleted nodes. A node must be missing at both.
-const SWEEP: Duration = Duration::from_secs(300);
+const SWEEP: Duration = Duration::from_mins(5);
 /// How often the cluster must lack a signing key before that counts. A server that has just started may not have it.
 const KEY_ATTEMPTS: u32 = 3;
 /// How long the cluster may take to answer.

@@ -31,7 +31,7 @@ use std::time::Duration;
 const CLUSTER_FILE: &str = "cluster.toml";
 /// The pause between attempts while the plugin has no identity, and after a denial.
 const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_DENIED: Duration = Duration::from_secs(60);
+const PAUSE_DENIED: Duration = Duration::from_mins(1);
 /// The pause between two checks of an identity.
 const CHECK: Duration = Duration::from_secs(5);
 /// A node with its own identity reads the Secret at every so many checks, which spares the API server.

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// A session that has not renewed here for this long may be forgotten. Many times the interval between renewals.
-const KEPT: Duration = Duration::from_secs(120);
+const KEPT: Duration = Duration::from_mins(2);
 
 /// A longer report is ignored. A real one is a sentence.
 const REPORT_BYTES_MAX: usize = 8 << 10;

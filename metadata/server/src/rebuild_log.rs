@@ -4,9 +4,9 @@ use holdfast_wire::admin::RebuildStatus;
 use std::time::{Duration, Instant};
 
 /// The interval between progress lines.
-const EACH: Duration = Duration::from_secs(60);
+const EACH: Duration = Duration::from_mins(1);
 /// The interval doubles up to this limit while there is no progress, for example because no disk is available.
-const EACH_AT_REST: Duration = Duration::from_secs(3600);
+const EACH_AT_REST: Duration = Duration::from_hours(1);
 /// The rebuild is logged as done only after this long without work, because a lost disk may have returned and the
 /// leader may not have planned the rebalancing yet.
 const DONE_AFTER: Duration = Duration::from_secs(5);

@@ -162,7 +162,7 @@ impl Default for Limits {
             member_timeout: limits::MEMBER_TIMEOUT,
             resend: Duration::from_millis(300),
             ask_again: Duration::from_secs(1),
-            scrub_every: Duration::from_secs(7 * 86_400),
+            scrub_every: Duration::from_hours(7 * 24),
             scrub_rate: 16 << 20,
             rebuild_rate: 1 << 30,
             rebuild_share: 40,

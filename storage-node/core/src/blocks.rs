@@ -38,7 +38,7 @@ impl BlockSet {
     /// Validates stored or received ranges. `None` if they are out of order or bounds.
     pub fn from_ranges(ranges: Vec<Range<u32>>) -> Option<Self> {
         let is_bounded = ranges.iter().all(|range| range.start < range.end && range.end <= CHUNK_BLOCKS as u32);
-        (is_bounded && ranges.windows(2).all(|pair| pair[0].end < pair[1].start)).then_some(Self(ranges))
+        (is_bounded && ranges.array_windows().all(|[first, next]| first.end < next.start)).then_some(Self(ranges))
     }
 
     /// The ranges, in order.

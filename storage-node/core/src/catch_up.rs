@@ -11,7 +11,7 @@ use std::time::Duration;
 /// A resync is first reported after this many bytes. Smaller ones end before an operator would look.
 const MUCH: u64 = 64 << 20;
 /// Interval between reports, however little is copied.
-const EVERY: Duration = Duration::from_secs(60);
+const EVERY: Duration = Duration::from_mins(1);
 /// A resync ends after this long with no group left. When groups move, the next ones are assigned within seconds.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// How often the remaining groups are counted.

@@ -136,7 +136,7 @@ fn is_tiled(length: u32, shared: Option<&SharedBlocks>, runs: &[Run], lost: &[Ba
     all.extend(lost.iter().map(|(block, _)| *block..block + 1));
     all.sort_unstable_by_key(|blocks| blocks.start);
     all.iter().all(|blocks| blocks.start < blocks.end && blocks.end <= length.div_ceil(block))
-        && all.windows(2).all(|pair| pair[0].end <= pair[1].start)
+        && all.array_windows().all(|[first, next]| first.end <= next.start)
 }
 
 /// Decodes the runs and the lost blocks of a copy. `None` if they are out of order or bounds, or fail their checksums.

@@ -39,7 +39,7 @@ const OWED_MAX: i64 = 500_000_000;
 /// After this long without a copy to a node, its window starts small again: other nodes may be copying to it by now.
 const OUTDATED: Duration = Duration::from_secs(1);
 /// An idle target's state is dropped after this long.
-const FORGOTTEN: Duration = Duration::from_secs(60);
+const FORGOTTEN: Duration = Duration::from_mins(1);
 
 /// A group that has a chunk to copy to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

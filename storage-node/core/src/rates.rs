@@ -15,7 +15,7 @@ use std::time::Duration;
 /// How long after its last request a volume counts as in use: until a few heartbeats have named it.
 const IN_USE: Duration = NODE_HEARTBEAT.saturating_mul(4);
 /// The same for a volume with limits, so that a pause between floods does not make the node forget them.
-const LIMITED_IN_USE: Duration = Duration::from_secs(600);
+const LIMITED_IN_USE: Duration = Duration::from_mins(10);
 
 /// The time from learning that a volume has limits to enforcing them. Its mounts learn of them with their next renewals,
 /// and until then would use up the slack that their buffers need.

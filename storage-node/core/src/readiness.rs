@@ -15,7 +15,7 @@ use std::time::Duration;
 /// The longest pause of a resync that goes on. By eye: four times the wait of an evicted member.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 /// The same while a primary also resyncs other nodes, whose groups may hold all its slots.
-const PAUSE_MAX_QUEUED: Duration = Duration::from_secs(1800);
+const PAUSE_MAX_QUEUED: Duration = Duration::from_mins(30);
 
 /// What one map says that a node lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

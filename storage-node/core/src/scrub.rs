@@ -17,7 +17,7 @@ use std::time::Duration;
 const BURST: Duration = Duration::from_secs(1);
 /// Delay after a scrub that was not clean or did not finish, unless the regular interval is shorter. Repairs take
 /// minutes, and unrepairable damage should be reported regularly but not constantly.
-const AGAIN: Duration = Duration::from_secs(3600);
+const AGAIN: Duration = Duration::from_hours(1);
 
 /// How long after its scrub a group is due.
 fn pause_after(result: Option<ScrubResult>, every: Duration) -> Duration {

@@ -230,7 +230,7 @@ fn default_telemetry_address() -> String {
 }
 
 fn default_scrub_every() -> Span {
-    Span(Duration::from_secs(168 * 3600))
+    Span(Duration::from_hours(7 * 24))
 }
 
 fn default_scrub_rate() -> Size {
@@ -337,7 +337,7 @@ impl Checked for Config {
         if let Some(count) = self.slices.filter(|count| Slices::new(*count).is_none()) {
             return nonsense("slices", format!("{count} is not from 1 to {}", Slices::MAX));
         }
-        if self.scrub.every < Span(Duration::from_secs(60)) {
+        if self.scrub.every < Span(Duration::from_mins(1)) {
             return nonsense("every", format!("{} is less than a minute", self.scrub.every));
         }
         if self.scrub.rate < Size(1 << 20) {

@@ -20,7 +20,7 @@ const DEADLINE: Duration = Duration::from_secs(1);
 /// The report is repeated, because a server may crash before it has passed it on, and a restore forgets it. The pause
 /// doubles up to `REPEAT_MAX`.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
-const REPEAT_MAX: Duration = Duration::from_secs(3600);
+const REPEAT_MAX: Duration = Duration::from_hours(1);
 
 /// Reports the launch, which the metadata servers pass on to each other. Never ends.
 pub(crate) async fn announce(control: Arc<Control>, launched: Launched, mut contact: watch::Receiver<Contact>) {

@@ -49,7 +49,7 @@ const RECHECKS_MAX: u32 = 20;
 const SUSPECTS_MAX: usize = 1000;
 
 /// How long to search for the paths of files with lost blocks.
-const PATHS_TIMEOUT: Duration = Duration::from_secs(600);
+const PATHS_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The command's flags.
 pub struct Options {

@@ -7,7 +7,7 @@ use holdfast_wire::hosts::Stage;
 use std::time::{Duration, Instant};
 
 /// How long the cluster may take to replace its signing key: many rounds of its servers.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_mins(1);
 const POLL: Duration = Duration::from_millis(250);
 
 /// Returns the first status of a departed host in which its keys are no longer ending.

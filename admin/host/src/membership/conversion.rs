@@ -34,7 +34,7 @@ use std::time::{Duration, Instant, SystemTime};
 const POLL: Duration = Duration::from_millis(500);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the command waits for other servers before it stops one here.
-const TURN_TIMEOUT: Duration = Duration::from_secs(60);
+const TURN_TIMEOUT: Duration = Duration::from_mins(1);
 /// The least time between two lines of progress.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 

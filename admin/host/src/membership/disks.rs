@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(500);
-const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+const LEADER_TIMEOUT: Duration = Duration::from_mins(1);
 /// A drain without progress for this long has no target. A node that has just started takes no groups for 10 s.
 const STALLED_AFTER: Duration = Duration::from_secs(15);
 /// The least time between two lines of progress.

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// How long a storage node may take to register: it first writes its journals.
-const REGISTER_TIMEOUT: Duration = Duration::from_secs(120);
+const REGISTER_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long a command then waits for the pool and the voters.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// After this long, the command says what it waits for.

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The pause between rounds: about the time that a kubelet takes to deliver a changed Secret.
-const ROUND: Duration = Duration::from_secs(60);
+const ROUND: Duration = Duration::from_mins(1);
 /// The pause between upgrades, so that a host's workers do not all restart at once: about the duration of one.
 const STAGGER: Duration = Duration::from_millis(200);
 

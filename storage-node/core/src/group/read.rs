@@ -29,9 +29,9 @@ use std::time::Duration;
 /// Repair attempts after which a read that still finds a damaged block is refused.
 const REPAIRS_MAX: u32 = 3;
 /// How long reads wait for an absent member that may have a damaged block's data. Long enough for a host to reboot.
-const AWAY_MAX: Duration = Duration::from_secs(600);
+const AWAY_MAX: Duration = Duration::from_mins(10);
 /// An entry in `away` expires after this long without a read. Waiting clients retry much sooner.
-const AWAY_FORGOTTEN: Duration = Duration::from_secs(60);
+const AWAY_FORGOTTEN: Duration = Duration::from_mins(1);
 /// Most chunks tracked in `away`. Reads of further chunks keep waiting.
 const AWAY_CHUNKS_MAX: usize = 4096;
 

@@ -31,7 +31,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Checks of a chunk that keeps changing, before it is left to the next scrub.
 const LOOKS_MAX: u32 = 20;
 /// A run without progress for this long yields to other groups. About 100 times what reading 64 MiB takes.
-const SILENT_MAX: Duration = Duration::from_secs(600);
+const SILENT_MAX: Duration = Duration::from_mins(10);
 
 /// A chunk's length, digest and hash, on which all members should agree. `None` if it is absent.
 type Facts = Option<(u32, u32, [u8; 32])>;

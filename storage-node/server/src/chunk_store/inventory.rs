@@ -136,7 +136,7 @@ fn divide(table: &dyn Table, parts: usize) -> Result<Vec<Keys>, OpenError> {
     }
     let groups_per_part = group_starts.len().div_ceil(parts).max(1);
     let bounds: Vec<Bytes> = group_starts.into_iter().step_by(groups_per_part).chain([all.end]).collect();
-    Ok(bounds.windows(2).map(|pair| Keys { start: pair[0].clone(), end: pair[1].clone() }).collect())
+    Ok(bounds.array_windows().map(|[start, end]| Keys { start: start.clone(), end: end.clone() }).collect())
 }
 
 /// The rows of a range, each decoded when it is needed: a large disk has too many to hold in memory.

@@ -198,7 +198,7 @@ impl ChunkRow {
         let reserved = ranges.by_ref().take_while(|blocks| format != FORMAT_GIVEN_UP || blocks.end > 0).collect();
         let reserved = BlockSet::from_ranges(reserved).ok_or_else(bad)?;
         let given_up = BlockSet::from_ranges(ranges.collect()).ok_or_else(bad)?;
-        let ordered = extents.windows(2).all(|pair| pair[0].end() <= pair[1].at);
+        let ordered = extents.array_windows().all(|[first, next]| first.end() <= next.at);
         let bounded = extents.iter().all(|extent| extent.blocks > 0 && extent.end() <= CHUNK_BLOCKS as u32);
         let row = Self { length, number, extents, contenders, reserved, given_up };
         if ordered && bounded && format == row.format() { Ok(row) } else { Err(bad()) }
