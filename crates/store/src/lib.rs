@@ -14,6 +14,8 @@ mod contract;
 pub mod fjall_table;
 pub mod memory;
 #[cfg(feature = "fjall")]
+pub mod rows;
+#[cfg(feature = "fjall")]
 mod scan_cache;
 pub mod table;
 

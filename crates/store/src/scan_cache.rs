@@ -9,7 +9,6 @@
 //! It also keeps the results of the last point reads. The cache is only in memory and has a size limit. A read returns
 //! the same rows with it as without it.
 
-mod rows;
 mod scan;
 mod segments;
 mod state;
@@ -51,11 +50,13 @@ impl ScanCache {
     ) -> Result<Option<Bytes>, StoreError> {
         // Read the version first: a commit that starts in between then makes it stale.
         let version = self.state.version();
-        if let Some(value) = self.state.rows_at(version, |rows| rows.get(key)).flatten() {
+        if let Some(value) = self.state.rows_at(version, |rows| rows.get(key).cloned()).flatten() {
             return Ok(value);
         }
         let value = read()?;
-        self.state.rows_at(version, |rows| rows.record(key, value.as_deref()));
+        // Copies, because a slice would keep its whole buffer alive.
+        let copy = Bytes::copy_from_slice;
+        self.state.rows_at(version, |rows| rows.insert(copy(key), value.as_deref().map(copy)));
         Ok(value)
     }
 

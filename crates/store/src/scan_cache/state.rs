@@ -3,9 +3,10 @@
 //! They describe exactly one version of the table. A reader may use or add to them only while that is the version of
 //! its snapshot. During a commit no version is current, and readers go to the table without waiting.
 
-use super::rows::Rows;
 use super::segments::Segments;
+use crate::rows::{self, Rows};
 use crate::table::{Batch, StoreError};
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 /// The table between two commits.
@@ -32,7 +33,7 @@ struct Current {
 impl State {
     pub(super) fn new(scan_bytes: usize, row_bytes: usize) -> Self {
         let current =
-            Current { version: Some(Version(0)), segments: Segments::new(scan_bytes), rows: Rows::new(row_bytes) };
+            Current { version: Some(Version(0)), segments: Segments::new(scan_bytes), rows: rows::cache(row_bytes) };
         Self { committing: Mutex::new(Version(0)), current: std::sync::Mutex::new(current) }
     }
 
@@ -70,7 +71,10 @@ impl State {
             if was_exact && result.is_ok() {
                 for (key, value) in batch.iter() {
                     current.segments.change(key, value.map(AsRef::as_ref));
-                    current.rows.change(key, value.map(AsRef::as_ref));
+                    // A row that was read and then changed is likely to be read again.
+                    if let Some(((key, _), value)) = current.rows.remove(key).zip(value) {
+                        current.rows.insert(key, Some(Bytes::copy_from_slice(value)));
+                    }
                 }
             } else {
                 current.segments.clear();

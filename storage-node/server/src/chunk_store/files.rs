@@ -4,6 +4,8 @@
 //!   file until that handle is synced, because the kernel may forget the write-back error of a closed file.
 //! * A file that does not open says nothing about its blocks: the process may only lack descriptors. Callers fail the
 //!   store, and record no damage.
+//! * The event loop serves a read only through a cached handle, so the last files used must be those that stay.
+//!   `quick_cache` would keep older ones that were used more often.
 
 use super::warmth::Warmth;
 use holdfast_journal::disk::{Disk, DiskFile};

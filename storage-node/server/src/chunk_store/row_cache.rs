@@ -3,16 +3,12 @@
 //! * A cached row, or its absence, equals the index's. A commit removes its rows first and caches them once it is done,
 //!   and a lookup that overlaps a commit caches nothing.
 //! * Only the store's writer commits such rows. Snapshots and ranges read the index itself.
-//! * Rows live in two generations. When the young one is full, the old one is dropped.
 
 use bytes::Bytes;
+use holdfast_store::rows::{self, Rows};
 use holdfast_store::{Batch, KeyRange, Pairs, Replacement, StoreError, Table, View};
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::sync::Arc;
-
-/// The memory that a row takes beyond its key and value, roughly.
-const ROW_OVERHEAD_BYTES: usize = 192;
 
 /// A value, or `None` for a row that is known to be absent.
 type Row = Option<Bytes>;
@@ -23,12 +19,8 @@ pub(super) struct RowCache {
     state: Mutex<State>,
 }
 
-#[derive(Default)]
 struct State {
-    young: HashMap<Bytes, Row>,
-    old: HashMap<Bytes, Row>,
-    young_bytes: usize,
-    young_bytes_max: usize,
+    rows: Rows,
     /// Rises when a commit begins and when it ends, so it is odd in between.
     version: u64,
 }
@@ -40,43 +32,13 @@ fn is_cacheable(key: &[u8]) -> bool {
     matches!(key.first(), Some(b'c' | b's'))
 }
 
-fn weight(key: &[u8], row: &Row) -> usize {
-    ROW_OVERHEAD_BYTES + key.len() + row.as_ref().map_or(0, Bytes::len)
-}
-
 fn not_cached() -> StoreError {
     StoreError::Failed("the row is not cached".into())
 }
 
-impl State {
-    fn get(&mut self, key: &[u8]) -> Option<Row> {
-        if let Some(row) = self.young.get(key) {
-            return Some(row.clone());
-        }
-        let (key, row) = self.old.remove_entry(key)?;
-        self.insert(key, row.clone());
-        Some(row)
-    }
-
-    fn insert(&mut self, key: Bytes, row: Row) {
-        self.remove(&key);
-        if self.young_bytes >= self.young_bytes_max {
-            self.old = std::mem::take(&mut self.young);
-            self.young_bytes = 0;
-        }
-        self.young_bytes += weight(&key, &row);
-        self.young.insert(key, row);
-    }
-
-    fn remove(&mut self, key: &[u8]) {
-        self.young_bytes -= self.young.remove(key).map_or(0, |row| weight(key, &row));
-        self.old.remove(key);
-    }
-}
-
 impl RowCache {
     pub fn new(table: Arc<dyn Table>, bytes_max: usize) -> Self {
-        Self { table, state: Mutex::new(State { young_bytes_max: bytes_max / 2, ..State::default() }) }
+        Self { table, state: Mutex::new(State { rows: rows::cache(bytes_max), version: 0 }) }
     }
 
     pub fn cached_only(&self) -> CachedOnly<'_> {
@@ -86,7 +48,7 @@ impl RowCache {
 
 impl View for CachedOnly<'_> {
     fn get(&self, key: &[u8]) -> Result<Row, StoreError> {
-        self.0.state.lock().get(key).ok_or_else(not_cached)
+        self.0.state.lock().rows.get(key).cloned().ok_or_else(not_cached)
     }
 
     fn range(&self, _: KeyRange) -> Pairs {
@@ -96,16 +58,16 @@ impl View for CachedOnly<'_> {
 
 impl View for RowCache {
     fn get(&self, key: &[u8]) -> Result<Row, StoreError> {
-        let mut state = self.state.lock();
-        if let Some(row) = state.get(key) {
-            return Ok(row);
+        let state = self.state.lock();
+        if let Some(row) = state.rows.get(key) {
+            return Ok(row.clone());
         }
         let version = state.version;
         drop(state);
         let row = self.table.get(key)?;
         let mut state = self.state.lock();
         if is_cacheable(key) && version.is_multiple_of(2) && state.version == version {
-            state.insert(Bytes::copy_from_slice(key), row.clone());
+            state.rows.insert(Bytes::copy_from_slice(key), row.clone());
         }
         Ok(row)
     }
@@ -126,7 +88,7 @@ impl Table for RowCache {
         assert!(state.version.is_multiple_of(2), "two commits of chunk rows overlap");
         state.version += 1;
         for (key, _) in rows.iter() {
-            state.remove(key);
+            state.rows.remove(key);
         }
         drop(state);
         let committed = self.table.commit(batch);
@@ -135,7 +97,7 @@ impl Table for RowCache {
         committed?;
         // Deleted rows are rarely read again.
         for (key, row) in rows.into_iter().filter(|(_, row)| row.is_some()) {
-            state.insert(key, row);
+            state.rows.insert(key, row);
         }
         Ok(())
     }
@@ -171,17 +133,15 @@ mod tests {
 
     #[test]
     fn the_cache_is_bounded_and_keeps_the_rows_in_use() {
-        let cache = RowCache::new(Arc::new(MemoryTable::new()), 20 * ROW_OVERHEAD_BYTES);
+        let cache = RowCache::new(Arc::new(MemoryTable::new()), 20 * rows::OVERHEAD_BYTES);
         put(&cache, b"c-hot", 1);
         for n in 0..200 {
             put(&cache, &[b's', n], 2);
             assert!(cache.cached_only().get(b"c-hot").is_ok(), "{n}");
         }
-        let state = cache.state.lock();
-        assert!(state.young.len() + state.old.len() <= 20);
-        drop(state);
-        assert!(cache.cached_only().get(&[b's', 0]).is_err());
-        assert!(cache.get(&[b's', 0]).expect("read").is_some() && cache.cached_only().get(&[b's', 0]).is_ok());
+        assert!(cache.state.lock().rows.len() <= 20);
+        assert!(cache.cached_only().get(&[b's', 100]).is_err());
+        assert!(cache.get(&[b's', 100]).expect("read").is_some() && cache.cached_only().get(&[b's', 100]).is_ok());
     }
 
     #[test]
