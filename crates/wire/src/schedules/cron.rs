@@ -5,9 +5,9 @@
 //! Invariant: at a change of daylight saving time, a rule for chosen hours neither skips nor repeats a time. A rule for
 //! every hour keeps its pace.
 //!
-//! `croner` 4 keeps that invariant only for a rule with a single time of day: in Berlin, it skips 02:30 of
-//! `30 2,14 * * *` in March, and runs it twice in October. It also refuses the weekdays `monday` and `5-0`, which
-//! stored rules may have.
+//! `croner` 5 skips a time whose gap ends on the next day, as that of `30 23 * * sat America/Nuuk` does in March. It also
+//! refuses the weekdays `monday` and `5-0`, which stored rules may have. With both worked around it saves few lines,
+//! and takes 2.5 to 12 times as long to read a rule and find its next time, which the leader does for every schedule.
 
 use jiff::Timestamp;
 use jiff::civil::Date;
@@ -288,6 +288,12 @@ mod tests {
         ] {
             assert_eq!(times(&format!("{rule} Europe/Berlin"), after), expected, "{rule}");
         }
+    }
+
+    /// Nuuk's clocks jump from 23:00 on Saturday to midnight.
+    #[test]
+    fn a_skipped_time_runs_even_if_that_is_on_the_next_day() {
+        assert_eq!(times("30 23 * * sat America/Nuuk", "2027-03-26T00:00"), "03-28T01:00 04-04T00:30 04-11T00:30");
     }
 
     #[test]
