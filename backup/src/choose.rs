@@ -142,7 +142,7 @@ impl Listing {
     pub(crate) fn check_newest_is_known(&self) -> Result<()> {
         let Some(id) = self.unreadable.iter().chain(&self.unmarked).next() else { return Ok(()) };
         Err(Error::Damaged(format!(
-            "backup {id} is damaged, and may be the newest; choose an id from `holdfast admin backup list URL`"
+            "backup {id} is damaged, and may be the newest; choose an id from `holdfast backup list URL`"
         )))
     }
 }

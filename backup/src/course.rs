@@ -97,7 +97,7 @@ impl Course<'_> {
                 let all: Vec<String> = named.iter().map(|key| format!("--source {key}")).collect();
                 return Err(Error::Invalid(format!(
                     "several volumes were named {source:?}, and their history does not show which one to follow. Look \
-                     at `holdfast admin backup list`, and repeat `holdfast admin standby create` with {}",
+                     at `holdfast backup list`, and repeat `holdfast admin standby create` with {}",
                     all.join(" or ")
                 )));
             }

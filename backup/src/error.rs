@@ -22,7 +22,7 @@ pub enum Error {
         reason: String,
     },
     /// The disk or the bucket has no room for an object.
-    #[error("cannot write {object}: {reason}; make room there, for example with `holdfast admin backup prune`")]
+    #[error("cannot write {object}: {reason}; make room there, for example with `holdfast backup prune`")]
     Full {
         /// The object's URL.
         object: String,
@@ -52,7 +52,7 @@ pub enum Error {
     #[error("the repository has format {0}, which this release cannot read; use a newer release")]
     Format(u64),
     /// The backup is not, or no longer, in the repository.
-    #[error("there is no backup {0}; see `holdfast admin backup list`")]
+    #[error("there is no backup {0}; see `holdfast backup list`")]
     NoBackup(String),
     /// An object is damaged or missing.
     #[error("{0}")]
@@ -78,7 +78,7 @@ pub enum Error {
     /// The new volume's groups take no writes.
     #[error(
         "too few storage nodes of pool {0} are up to write the volume; start them, or choose another pool with --pool. \
-         See `holdfast admin status`"
+         See `holdfast status`"
     )]
     PoolDown(String),
     /// A restore would replace a volume.
@@ -103,7 +103,7 @@ pub enum Error {
     /// A restore or an import is larger than the free space of its pool.
     #[error(
         "the volume needs {}, and its pool has room for {}, so nothing was written; free some space, for example with \
-         `holdfast admin volume purge`, add disks, or choose another pool with --pool",
+         `holdfast volume purge`, add disks, or choose another pool with --pool",
         holdfast_types::readable::bytes(*needed),
         holdfast_types::readable::bytes(*available)
     )]

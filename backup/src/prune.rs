@@ -86,8 +86,8 @@ impl Pruned {
             return self.lacked_room.then(|| text.into());
         };
         Some(format!(
-            "kept the expired backups, because backup {id} is damaged; see `holdfast admin backup verify URL`. Make a new \
-             backup, which may repair it, or remove it with `holdfast admin backup prune URL {id}`"
+            "kept the expired backups, because backup {id} is damaged; see `holdfast backup verify URL`. Make a new \
+             backup, which may repair it, or remove it with `holdfast backup prune URL {id}`"
         ))
     }
 }
@@ -303,7 +303,7 @@ impl Collector<'_> {
                 Err(Error::Damaged(cause)) => {
                     return Err(Error::Damaged(format!(
                         "no data was deleted, because it is unknown what backup {id} needs: {cause}. Repair the \
-                         object, or remove that backup with `holdfast admin backup prune URL {id}`"
+                         object, or remove that backup with `holdfast backup prune URL {id}`"
                     )));
                 }
                 Err(error) => return Err(error),

@@ -186,7 +186,7 @@ impl Repository {
             let manifest = control.guard(self.bucket.manifest(wanted.backup)).await?;
             if manifest.backup.is_partial() && !wanted.salvage {
                 return Err(Error::Damaged(format!(
-                    "cannot restore backup {}: {UNREAD_CAUSE}. `holdfast admin backup verify` lists the files. Give \
+                    "cannot restore backup {}: {UNREAD_CAUSE}. `holdfast backup verify` lists the files. Give \
                      the id of another backup, or pass --salvage to restore the rest",
                     wanted.backup
                 )));

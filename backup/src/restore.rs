@@ -99,7 +99,7 @@ async fn write(
         }
         if let Some(cause) = cause.filter(|_| !salvage) {
             return Err(Error::Damaged(format!(
-                "{cause}, which affects {affected}. `holdfast admin backup verify` lists all such files. Restore \
+                "{cause}, which affects {affected}. `holdfast backup verify` lists all such files. Restore \
                  another backup, or pass --salvage to restore the rest"
             )));
         }

@@ -45,7 +45,7 @@ fn load_for_backup(path: Option<&Path>, is_named: bool, command: &BackupCommand)
         Ok(file) => Ok(Some(file)),
         // Without the file, the rules would apply to the backups of whichever cluster has some.
         Err(error) if expires_own && is_named => Err(error.context(
-            "nothing was removed. Correct the cluster file, or pass --owner with an OWNER from `holdfast admin backup list`",
+            "nothing was removed. Correct the cluster file, or pass --owner with an OWNER from `holdfast backup list`",
         )),
         Err(error) => {
             eprintln!("holdfast: going on without a cluster: {error:#}");

@@ -1,4 +1,4 @@
-//! Finds out what has started this server, which it then reports for the remedies of `admin status`.
+//! Finds out what has started this server, which it then reports for the remedies of `holdfast status`.
 
 use holdfast_wire::authority::Holder;
 use holdfast_wire::launch::{Launch, Launched};

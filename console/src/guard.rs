@@ -15,7 +15,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 /// The paths that take a POST, and nothing else, begin with this.
 pub const ACTIONS: &str = "api/actions/";
-const NO_TOKEN: &str = "This console needs its token. Open the whole address that `holdfast admin console` or \
+const NO_TOKEN: &str = "This console needs its token. Open the whole address that `holdfast console` or \
                         `holdfast up` printed. Each start prints a new one.\n";
 
 const HEADERS: [(&str, &str); 7] = [

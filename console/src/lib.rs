@@ -1,4 +1,4 @@
-//! The web console of `holdfast admin console` and `holdfast up`: a page, and the JSON that it polls.
+//! The web console of `holdfast console` and `holdfast up`: a page, and the JSON that it polls.
 //!
 //! * It listens only on loopback, and answers only requests that have its `token`.
 //! * It uses the certificate that `holdfast admin` would use. The browser never sees that.
@@ -44,7 +44,7 @@ use tokio::task::JoinHandle;
 const PORT_DEFAULT: u16 = 7410;
 const JSON: &str = "application/json";
 
-/// Runs `holdfast admin console` until Ctrl-C or SIGTERM. It starts even if the cluster is down.
+/// Runs `holdfast console` until Ctrl-C or SIGTERM. It starts even if the cluster is down.
 pub async fn run(
     file: ClusterFile,
     cluster: Cluster,

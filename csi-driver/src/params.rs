@@ -195,7 +195,7 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
             ("retention", "default", _) => {}
             ("retention", ..) => {
                 return invalid(format!(
-                    "parameter retention: {value:?} must be none or default; `holdfast admin volume retention` sets \
+                    "parameter retention: {value:?} must be none or default; `holdfast volume retention` sets \
                      the default"
                 ));
             }

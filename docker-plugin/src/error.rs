@@ -65,7 +65,7 @@ pub enum CallError {
     GivenUp(String),
     /// Mount timed out waiting for the cluster.
     #[error(
-        "the cluster is unavailable ({source}); check `holdfast admin status`. A container with a restart policy will be started when \
+        "the cluster is unavailable ({source}); check `holdfast status`. A container with a restart policy will be started when \
          the cluster is back {mark}"
     )]
     Outage {

@@ -185,7 +185,7 @@ pub(crate) fn refuse_slips(options: &BTreeMap<String, String>) -> Result<(), Opt
 }
 
 /// The valid values, as an error describes them.
-const FROM: &str = "a snapshot, VOLUME@NAME; `holdfast admin snapshot create VOLUME NAME` takes one";
+const FROM: &str = "a snapshot, VOLUME@NAME; `holdfast snapshot create VOLUME NAME` takes one";
 /// The valid values, as an error describes them.
 const OPEN: &str = "\"shared\", \"single-writer\" or \"exclusive\"";
 /// The valid values, as an error describes them.

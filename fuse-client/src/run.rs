@@ -669,7 +669,7 @@ fn log_holding(is_holding: bool) {
     if is_holding {
         tracing::warn!(
             "the pool is full: buffered writes and the changes behind them wait for space, and new writes fail with \
-             ENOSPC; see `holdfast admin status`"
+             ENOSPC; see `holdfast status`"
         );
     } else {
         tracing::info!("no buffered write waits for space any more");

@@ -102,7 +102,7 @@ fn lost_data_is_an_error_in_snapshots_clones_copies_backups_and_moves() {
     lab.script(mount, &format!("{PUT} rm big copy; put a 1 1; truncate -s 10000 a; echo new > cut"));
     lab.detach(mount);
     lab.restart("storage-1").expect("ready");
-    await_finding(&lab, "holdfast admin volume accept-zeros main");
+    await_finding(&lab, "holdfast volume accept-zeros main");
     assert_eq!(look(&mut lab, "main", "a"), "ExE");
     let old = |volume: &str| ["a", "cut", "gone", "holes"].map(|name| format!("{volume}:/{name}")).join(" ");
     assert_eq!(fsck(&lab), format!("{} main:/a main:/holes {}", old("clone"), old("main@old")));

@@ -28,8 +28,10 @@ pub fn obey(lab: &Lab, code: &str) -> Value {
     let command = wait(code, || {
         let status = lab.status()?;
         let finding = status["findings"].as_array().into_iter().flatten().find(|finding| finding["code"] == code);
-        let command = finding.and_then(|finding| finding["action"].as_str()?.split_once("holdfast admin "));
-        command.map(|(_, command)| command.to_owned()).ok_or_else(|| anyhow::anyhow!("{status}"))
+        let command = finding.and_then(|finding| finding["action"].as_str()?.rsplit_once("holdfast "));
+        command
+            .map(|(_, command)| command.trim_start_matches("admin ").to_owned())
+            .ok_or_else(|| anyhow::anyhow!("{status}"))
     });
     lab.json(&command)
 }

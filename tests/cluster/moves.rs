@@ -168,7 +168,7 @@ fn an_interrupted_move_changes_nothing_and_a_cancelled_one_leaves_nothing() {
     await_text(&mover, READY);
     mover.signal(Signal::INT).expect("interrupted");
     assert!(!mover.wait_ended(LIMIT).expect("it ends").success());
-    wait_for_finding(&lab, "move_interrupted", "holdfast admin volume move main");
+    wait_for_finding(&lab, "move_interrupted", "holdfast volume move main");
     lab.detach(mount);
     assert_eq!(lab.within("main", "md5sum table"), sum);
     assert_eq!(lab.json("volume move main --cancel")["cancelled"], true);

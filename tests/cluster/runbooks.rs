@@ -84,13 +84,13 @@ impl Operator {
     /// Waits until status gives a command for a purpose, and checks that its text has the same one.
     fn command(&self, subject: &str, purpose: &str) -> Result<String> {
         until(&format!("a command for {subject}"), LIMIT, || {
-            let status: Value = serde_json::from_str(&self.run("holdfast admin status --json || true")?)?;
+            let status: Value = serde_json::from_str(&self.run("holdfast status --json || true")?)?;
             let findings = status["findings"].as_array().context("no findings")?;
             let about = findings.iter().filter(|finding| finding["subject"] == subject);
             let mut steps = about.flat_map(|finding| finding["steps"].as_array().into_iter().flatten());
             let step = steps.find(|step| step["purpose"].as_str().is_some_and(|text| text.starts_with(purpose)));
             let command = step.and_then(|step| step["command"].as_str()).with_context(|| status.to_string())?;
-            let text = self.run("holdfast admin status || true")?;
+            let text = self.run("holdfast status || true")?;
             ensure!(text.contains(&format!(": {command}\n")), "{text}");
             Ok(command.to_owned())
         })
@@ -192,7 +192,7 @@ fn the_runbooks_of_metadata_servers_work_as_written() -> Result<()> {
     operator.cluster.restart("metadata-1")?;
     operator.start(start)?;
     let [proceed, replace] = &block(WAITS)[..] else { panic!("the block has changed") };
-    let advises = || operator.run(&format!("{{ holdfast admin status || true; }} | grep -F {}", quote(proceed)));
+    let advises = || operator.run(&format!("{{ holdfast status || true; }} | grep -F {}", quote(proceed)));
     until("status to advise it", LIMIT, advises)?;
     ensure!(operator.run(proceed)?.trim_end().ends_with(replace));
     operator.replace(replace)?;
@@ -213,14 +213,14 @@ fn the_runbooks_of_storage_nodes_and_volumes_work_as_written() -> Result<()> {
     operator.cluster.restart("storage-3")?;
     operator.expect_repaired([1, 2, 3], [1, 2, 3])?;
 
-    operator.run("holdfast admin volume limit main --inodes 2")?;
-    let raise = "holdfast admin volume limit --inodes 4 main";
-    until("the advice", LIMIT, || operator.run(&format!("holdfast admin status | grep ': {raise}$'")))?;
+    operator.run("holdfast volume limit main --inodes 2")?;
+    let raise = "holdfast volume limit --inodes 4 main";
+    until("the advice", LIMIT, || operator.run(&format!("holdfast status | grep ': {raise}$'")))?;
     operator.run(raise)?;
     operator.in_a_mount("touch another")?;
 
     // The commands within the text. On a sound cluster, each succeeds.
-    operator.run("holdfast admin backup create main ./backups")?;
+    operator.run("holdfast backup create main ./backups")?;
     let page = page();
     let text: String = page.split("```").step_by(2).collect();
     let groups = ["admin", "status", "events", "volume", "backup"].map(|group| format!("holdfast {group}"));
@@ -231,10 +231,10 @@ fn the_runbooks_of_storage_nodes_and_volumes_work_as_written() -> Result<()> {
     for (number, command) in commands.into_iter().enumerate() {
         let name = format!("own-{number}");
         if command.contains("NAME") {
-            operator.run(&format!("holdfast admin volume create {name}"))?;
+            operator.run(&format!("holdfast volume create {name}"))?;
         }
         if command.contains("purge NAME") {
-            operator.run(&format!("holdfast admin volume delete {name}"))?;
+            operator.run(&format!("holdfast volume delete {name}"))?;
         }
         operator
             .run(&command.replace("NAME", &name).replace("FILE", &name).replace("ID", "1").replace("URL", "backups"))?;

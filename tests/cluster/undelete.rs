@@ -95,7 +95,7 @@ fn a_full_pool_keeps_deleted_volumes_and_refuses_what_cannot_fit() {
     admin(&cluster, "volume delete main").and_then(|_| admin(&cluster, "volume create main")).expect("again");
     let shown = &json(&cluster, "status")["deleted"];
     assert!(shown["volumes"] == 1 && shown["bytes_used"] == (free * 55 / 100) << 20, "{shown}");
-    assert!(admin(&cluster, "status").expect("healthy").contains("`holdfast admin volume purge` frees"));
+    assert!(admin(&cluster, "status").expect("healthy").contains("`holdfast volume purge` frees"));
 
     until("the space to count", LIMIT, || {
         ensure!(json(&cluster, "status")["pool"]["available"].as_u64().is_some_and(|bytes| bytes < free << 19));

@@ -134,7 +134,7 @@ class Operator:
         """The machine that the advice speaks of, if that runs."""
         if self._typing_on:
             return self._typing_on
-        if advice.words[1] == "admin":
+        if advice.words[1] != "host":
             return self.finder
         named = re.findall(r"node-\d+|\d+(?:\.\d+){3}", advice.context)
         hosts = [host for word in reversed(named) for host in self._hosts if word in (host.name, host.address)]

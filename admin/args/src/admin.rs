@@ -87,7 +87,7 @@ pub enum AdminCommand {
     ///
     /// Exits with 0 on success, 1 if no session matches, and 2 if a session's fence could not be confirmed.
     Fence {
-        /// Session ids, as shown by `admin sessions`.
+        /// Session ids, as shown by `holdfast sessions`.
         ids: Vec<u64>,
         /// Which sessions are meant.
         #[command(flatten)]
@@ -141,7 +141,7 @@ pub enum AdminCommand {
     Upgrade(UpgradeCommand),
 }
 
-/// The options of `holdfast admin events`.
+/// The options of `holdfast events`.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct EventOptions {
     /// Keep running, and print each new event. With --json, print one object per line.
@@ -158,7 +158,7 @@ pub struct SessionFilter {
     /// Only sessions of this volume.
     #[arg(long, value_name = "NAME")]
     pub volume: Option<String>,
-    /// Only sessions on this host, by the host name that `admin sessions` shows.
+    /// Only sessions on this host, by the host name that `holdfast sessions` shows.
     #[arg(long, value_name = "NAME")]
     pub host: Option<String>,
     /// Only sessions mounted with `-o instance=NAME`.
@@ -215,7 +215,7 @@ pub enum StorageCommand {
         /// The HOST:PORT that the new node will listen on (TCP). Default: the old node's, which must be down.
         address: Option<String>,
     },
-    /// Restart groups that wait for members which will not come back. `admin status` says when this is needed.
+    /// Restart groups that wait for members which will not come back. `holdfast status` says when this is needed.
     ///
     /// After all members of a group have crashed, it waits for two of them, so that a disk restored from an older copy
     /// cannot win. This command trusts the one that is back. Members that return later are overwritten from it.
@@ -273,7 +273,7 @@ pub enum MetadataCommand {
         /// The HOST:PORT that the new server will listen on (UDP). Default: the old server's, which must have stopped.
         address: Option<String>,
     },
-    /// Continue without lost servers, when `admin status` says that the others are waiting for them.
+    /// Continue without lost servers, when `holdfast status` says that the others are waiting for them.
     ///
     /// If a remaining server's directory was rolled back, changes that only the lost servers hold are lost too.
     Proceed {

@@ -1,4 +1,4 @@
-//! The arguments of `holdfast admin backup`.
+//! The arguments of `holdfast backup`.
 
 use clap::{Args, Subcommand};
 use holdfast_config::{Size, Span};
@@ -105,7 +105,7 @@ pub struct KeepArguments {
     pub keep_monthly: Option<u32>,
 }
 
-/// The subcommands of `holdfast admin backup`.
+/// The subcommands of `holdfast backup`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
     /// Back up a volume while it is in use, or one of its snapshots. Only new data is sent.

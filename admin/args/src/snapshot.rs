@@ -1,4 +1,4 @@
-//! The arguments of `holdfast admin snapshot` and `holdfast admin schedule`.
+//! The arguments of `holdfast snapshot` and `holdfast admin schedule`.
 
 use crate::backup::ExtractArguments;
 use clap::{Args, Subcommand};
@@ -23,7 +23,7 @@ impl SnapshotName {
     }
 }
 
-/// The subcommands of `holdfast admin snapshot`.
+/// The subcommands of `holdfast snapshot`.
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
     /// Take a snapshot: one instant across all hosts, with every write that has returned. It copies no data.

@@ -1,4 +1,4 @@
-//! The arguments of `holdfast admin volume`.
+//! The arguments of `holdfast volume`.
 
 use crate::snapshot::{ScheduleArguments, SnapshotName};
 use crate::typed;
@@ -109,7 +109,7 @@ impl OpenArguments {
     }
 }
 
-/// `holdfast admin volume create`
+/// `holdfast volume create`
 #[derive(Debug, Args)]
 pub struct NewVolume {
     /// Name of the volume.
@@ -141,7 +141,7 @@ pub struct NewVolume {
     pub browse_snapshots: bool,
 }
 
-/// `holdfast admin volume move`
+/// `holdfast volume move`
 #[derive(Debug, Args)]
 pub struct MoveArguments {
     /// Name of the volume.
@@ -160,7 +160,7 @@ pub struct MoveArguments {
     pub cancel: bool,
 }
 
-/// The subcommands of `holdfast admin volume`.
+/// The subcommands of `holdfast volume`.
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
     /// Create a volume: an empty one, or a clone of a snapshot.

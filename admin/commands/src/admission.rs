@@ -43,7 +43,7 @@ pub async fn proceed(file: &ClusterFile, cluster: &Cluster, without: &[u64], out
         let Some(answer) = cluster.ask_server(server, AdminRequest::Admission, PROBE_TIMEOUT).await else { continue };
         ensure!(
             !lost.contains(&server),
-            "metadata server {} is running, so it is not lost; see `admin status`",
+            "metadata server {} is running, so it is not lost; see `holdfast status`",
             server.0
         );
         up += 1;
@@ -74,7 +74,7 @@ pub async fn proceed(file: &ClusterFile, cluster: &Cluster, without: &[u64], out
     let mut text = "the metadata servers are no longer waiting".to_owned();
     for server in lost {
         let command = remedies::replacement(file, Holder::Metadata(server));
-        text += &format!("\nwhen `admin status` shows a leader, run: {command}");
+        text += &format!("\nwhen `holdfast status` shows a leader, run: {command}");
     }
     output.print(&json!({ "proceeded": waiting, "without": without }), text)?;
     Ok(ExitCode::SUCCESS)

@@ -25,7 +25,7 @@ pub async fn set(cluster: &Cluster, labels: &mut Labels, is_on: bool) -> Result<
     Ok(())
 }
 
-/// `holdfast admin volume browse-snapshots`
+/// `holdfast volume browse-snapshots`
 pub async fn switch(cluster: &Cluster, name: &str, is_on: bool, output: Output) -> Result<()> {
     let mut facts = describe(cluster, name).await?;
     while browsing::is_on(&facts.labels) != is_on {

@@ -46,7 +46,7 @@ pub async fn ask_map(cluster: &Cluster) -> Result<ClusterMap> {
     match cluster.map(LEADER_TIMEOUT).await {
         Ok(map) => Ok(map),
         Err(error @ RequestError::Unavailable { .. }) => {
-            bail!("{error}; is the cluster up? see `holdfast admin status`")
+            bail!("{error}; is the cluster up? see `holdfast status`")
         }
         Err(error) => Err(error.into()),
     }
@@ -91,7 +91,7 @@ impl Answers {
             Some(AdminAnswer::Refused(reason)) => bail!("cannot list the {what}: {reason}"),
             Some(_) => Ok(self.answers),
             None if self.any_older => bail!("metadata servers of release 0.1.0 keep no {what}; upgrade them first"),
-            None => bail!("no metadata server answers; see `holdfast admin status`"),
+            None => bail!("no metadata server answers; see `holdfast status`"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `holdfast admin volume import` and `snapshot extract`, and the progress of all commands that copy files.
+//! `holdfast volume import` and `snapshot extract`, and the progress of all commands that copy files.
 
 use crate::output::Output;
 use crate::progress::Progress;

@@ -185,7 +185,7 @@ fn scope(new: &NewCredential, names: &BTreeMap<VolumeId, String>) -> Result<Scop
                 );
             };
             let Some((volume, _)) = names.iter().find(|(_, known)| *known == name) else {
-                bail!("there is no volume {name:?}; list the volumes with `holdfast admin volume list`");
+                bail!("there is no volume {name:?}; list the volumes with `holdfast volume list`");
             };
             Scope::Mount { volume: *volume, read_only: access == CredentialAccess::Read, root_squash: new.root_squash }
         }

@@ -1,4 +1,4 @@
-//! `holdfast admin volume delete`, `undelete`, `purge`, `retention` and `list --deleted`.
+//! `holdfast volume delete`, `undelete`, `purge`, `retention` and `list --deleted`.
 
 use crate::clock::date;
 use crate::common::{LEADER_TIMEOUT, print_table, unexpected_response};
@@ -18,7 +18,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::time::Duration;
 
-const LIST: &str = "`holdfast admin volume list --deleted`";
+const LIST: &str = "`holdfast volume list --deleted`";
 
 /// A deleted volume in JSON, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
@@ -51,7 +51,7 @@ impl DeletedTotals {
         let volumes =
             if self.volumes == 1 { "1 volume holds".into() } else { format!("{} volumes hold", self.volumes) };
         let bytes = readable::bytes(self.bytes_used);
-        (self.volumes > 0).then(|| format!("deleted   {volumes} {bytes}; `holdfast admin volume purge` frees that now"))
+        (self.volumes > 0).then(|| format!("deleted   {volumes} {bytes}; `holdfast volume purge` frees that now"))
     }
 }
 
@@ -101,7 +101,7 @@ async fn named(cluster: &Cluster, name: &str, id: Option<u64>) -> Result<Vec<Del
     let mut found = all(cluster).await?;
     found.retain(|volume| volume.record.name == name && id.is_none_or(|id| volume.record.id.0 == id));
     let with = id.map(|id| format!(" with id {id}")).unwrap_or_default();
-    ensure!(!found.is_empty(), "there is no deleted volume {name:?}{with}; see {LIST} and `holdfast admin events`");
+    ensure!(!found.is_empty(), "there is no deleted volume {name:?}{with}; see {LIST} and `holdfast events`");
     Ok(found)
 }
 
@@ -139,7 +139,7 @@ pub(crate) async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Pro
         Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => one.swap_remove(0),
         Ok(other) => return unexpected_response(&other),
         Err(error @ RequestError::Refused(MetadataError::NoVolume { .. })) if split_name(name).is_some() => {
-            bail!("{error}; delete a snapshot with `holdfast admin snapshot delete`")
+            bail!("{error}; delete a snapshot with `holdfast snapshot delete`")
         }
         Err(error) => return Err(error.into()),
     };
@@ -160,11 +160,11 @@ pub(crate) async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Pro
         ask(cluster, Request::PurgeVolume { volume: id }).await?;
     }
     if !now && retention == 0 {
-        eprintln!("holdfast: this deletion cannot be undone; see `holdfast admin volume retention`");
+        eprintln!("holdfast: this deletion cannot be undone; see `holdfast volume retention`");
     }
     let text = match kept {
         0 => "deleted; its space is freed in the background".into(),
-        _ => format!("deleted; `holdfast admin volume undelete` restores it within {period}"),
+        _ => format!("deleted; `holdfast volume undelete` restores it within {period}"),
     };
     print_deleted(id, name, kept, text, &snapshots, output)
 }
@@ -184,8 +184,7 @@ fn print_deleted(
     if !lasting.is_empty() {
         let some = lasting.iter().take(SHOWN).map(|full| escape::name(full)).collect::<Vec<_>>().join(", ");
         let more = if lasting.len() > SHOWN { format!(" and {} more", lasting.len() - SHOWN) } else { String::new() };
-        text +=
-            &format!("\nthese snapshots remain, and hold space until `holdfast admin snapshot delete`: {some}{more}");
+        text += &format!("\nthese snapshots remain, and hold space until `holdfast snapshot delete`: {some}{more}");
     }
     if snapshots.len() > lasting.len() {
         text += &format!("\nscheduled snapshots that are purged with it: {}", snapshots.len() - lasting.len());

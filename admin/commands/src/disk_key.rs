@@ -1,4 +1,4 @@
-//! `holdfast admin disk-key`, and what `admin status` says about each data directory.
+//! `holdfast admin disk-key`, and what `holdfast status` says about each data directory.
 //!
 //! Invariant: a key is retired only if every directory of every server is known to have another one. The record of an
 //! absent server comes from the metadata servers, and a server without a record blocks the retirement. So does
@@ -87,7 +87,7 @@ impl DirectoryReport {
             .into()
     }
 
-    /// The lines of `admin status`: one if all directories are alike, and otherwise one for each.
+    /// The lines of `holdfast status`: one if all directories are alike, and otherwise one for each.
     pub(crate) fn lines(all: &[Self]) -> Vec<String> {
         let kinds: BTreeSet<&str> = all.iter().map(|it| if it.locked { "locked" } else { it.encryption }).collect();
         match Vec::from_iter(kinds).as_slice() {

@@ -1,4 +1,4 @@
-//! `holdfast admin events`: lists failures, recoveries, takeovers and administrative changes.
+//! `holdfast events`: lists failures, recoveries, takeovers and administrative changes.
 //!
 //! Every metadata server holds the list, so it can be read without a quorum.
 

@@ -40,7 +40,7 @@ pub fn summary(holds: &[HeldBackup]) -> Option<String> {
 
 /// The command that lets a volume's held backups expire.
 pub fn accept_command(target: &Target, volume: VolumeKey) -> String {
-    let mut words = vec![format!("holdfast admin backup accept {} {volume}", quote(&target.url))];
+    let mut words = vec![format!("holdfast backup accept {} {volume}", quote(&target.url))];
     let options = [("key-file", &target.key_file), ("endpoint", &target.endpoint), ("region", &target.region)];
     words.extend(options.into_iter().filter_map(|(name, value)| Some(format!("--{name} {}", quote(value.as_ref()?)))));
     words.extend(target.instance_credentials.then(|| "--instance-credentials".into()));

@@ -57,9 +57,7 @@ pub async fn list(directory: &Path, json: bool) -> Result<ExitCode> {
     if json {
         Output { json }.print(&reports, "")?;
     } else if reports.is_empty() {
-        eprintln!(
-            "The cluster lists no host that `holdfast host` has set up. `holdfast admin status` shows its servers."
-        );
+        eprintln!("The cluster lists no host that `holdfast host` has set up. `holdfast status` shows its servers.");
     } else {
         let head = ["ID", "NAME", "ADDRESS", "STATE", "VOTE", "VERSION", "LAST CONTACT", "DISKS"].map(str::to_owned);
         print_table(&std::iter::once(head).chain(reports.iter().map(HostReport::row)).collect::<Vec<_>>())?;

@@ -152,7 +152,7 @@ fn action(volume: &str, cause: Cause, deleted: &[DeletedVolume]) -> String {
             Cause::GivenUp => "Wait",
         };
         return format!(
-            "{wait} for the volume's retention to end. Or, if you no longer need any of its files: holdfast admin \
+            "{wait} for the volume's retention to end. Or, if you no longer need any of its files: holdfast \
              volume purge --id {} {}",
             record.id.0,
             quote(&record.name)
@@ -169,7 +169,7 @@ fn action(volume: &str, cause: Cause, deleted: &[DeletedVolume]) -> String {
             "If a disk with the data still works, start its node. If the disk was replaced or its node removed, run \
              `holdfast admin storage salvage --disk DIR`. A standby fetches the data again by itself. Otherwise restore \
              or remove the files that `holdfast admin fsck` lists, and delete the snapshots that have them. To read zeros \
-             instead: holdfast admin volume accept-zeros {}",
+             instead: holdfast volume accept-zeros {}",
             holdfast_types::escape::argument(volume)
         ),
     }
@@ -222,7 +222,7 @@ impl<'a> GivenUpPages<'a> {
     /// The next page, which may be empty. After an error it goes on with the next node.
     pub async fn next(&mut self, cluster: &Cluster, timeout: Duration) -> Result<Option<Vec<DamagedChunk>>> {
         let Some((node, after)) = self.nodes.pop_first() else { return Ok(None) };
-        let silent = || format!("storage node {} does not answer; see `holdfast admin status`", node.0);
+        let silent = || format!("storage node {} does not answer; see `holdfast status`", node.0);
         let address = &self.map.nodes.get(&node).with_context(silent)?.address;
         let answer = cluster.ask_storage(node, address, AdminRequest::ListGivenUp { after }, timeout).await;
         let mut page = match answer.with_context(silent)? {

@@ -64,9 +64,7 @@ pub async fn run(
             let leaves = |r: &ServerRecord| r.id.0 == id || (is_abandoned && shards.shard_of(r.id) == shard);
             while records(cluster).await?.iter().any(|r| leaves(r) && r.place != ServerPlace::Gone) {
                 if tokio::time::Instant::now() > deadline {
-                    bail!(
-                        "metadata server {id} has not been removed yet; check the progress with `holdfast admin status`"
-                    );
+                    bail!("metadata server {id} has not been removed yet; check the progress with `holdfast status`");
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
@@ -120,7 +118,7 @@ async fn successor(
         return Ok((pending.id.0, pending.address.clone()));
     }
     let Some(record) = known.iter().find(|server| server.id == old_id && server.place != ServerPlace::Gone) else {
-        bail!("the cluster has no metadata server {old}; `holdfast admin status` lists its servers");
+        bail!("the cluster has no metadata server {old}; `holdfast status` lists its servers");
     };
     let answer = cluster.ask_server(old_id, AdminRequest::ServerStatus, PROBE_TIMEOUT).await;
     ensure!(

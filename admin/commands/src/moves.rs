@@ -1,4 +1,4 @@
-//! `holdfast admin volume move`.
+//! `holdfast volume move`.
 
 use crate::common::{LEADER_TIMEOUT, ask_status_v2};
 use crate::names;
@@ -106,7 +106,7 @@ pub async fn run(
     if moved.is_err() && was_cancelled(cluster, &own).await {
         bail!(
             "the move of volume {shown} was cancelled, and has changed nothing. The cluster does that if the target runs \
-             short of space or loses data; `holdfast admin events` has the cause"
+             short of space or loses data; `holdfast events` has the cause"
         );
     }
     let moved = moved.with_context(|| {
@@ -114,7 +114,7 @@ pub async fn run(
     })?;
     let text = format!(
         "moved volume {shown} to {to}\nTake a metadata backup now: an older one knows the volume only in its old place.\n\
-         The old data counts as a deleted volume. To free its space after that backup: holdfast admin volume purge \
+         The old data counts as a deleted volume. To free its space after that backup: holdfast volume purge \
          --id {} {}",
         facts.record.id.0,
         escape::argument(&retired_name(&name))
@@ -183,7 +183,7 @@ impl Display {
             MoveStep::Snapshot(name) => format!("copying snapshot {}", escape::name(name)),
             MoveStep::AwaitUnmount(mounts) => format!(
                 "ready to finish once the volume and its snapshots are unmounted ({} left). Stop their users, and \
-                 start them again at once; new mounts wait for the move. To see where: holdfast admin sessions",
+                 start them again at once; new mounts wait for the move. To see where: holdfast sessions",
                 readable::count((*mounts).into(), "mount")
             ),
             MoveStep::Blocked(reason) => format!("waiting: {}", escape::line(reason)),

@@ -13,8 +13,8 @@ pub type Names = BTreeMap<VolumeId, String>;
 
 /// The error for a volume that does not exist.
 pub(crate) fn no_volume(name: &str) -> String {
-    let hint = if split_name(name).is_some() { ", and the snapshots with `holdfast admin snapshot list`" } else { "" };
-    format!("there is no volume {name:?}; list the volumes with `holdfast admin volume list`{hint}")
+    let hint = if split_name(name).is_some() { ", and the snapshots with `holdfast snapshot list`" } else { "" };
+    format!("there is no volume {name:?}; list the volumes with `holdfast volume list`{hint}")
 }
 
 /// Takes a cluster that cannot have snapshots or schedules yet for one that has none.

@@ -1,4 +1,4 @@
-//! The pools in `admin status` and `admin storage list`.
+//! The pools in `holdfast status` and `admin storage list`.
 
 use holdfast_types::{escape, readable};
 use holdfast_wire::peer::PoolSpace;

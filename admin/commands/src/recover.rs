@@ -31,7 +31,7 @@ pub async fn run(cluster: &Cluster, risk: Risk, output: Output) -> Result<()> {
         };
         while is_marking(&ask_map(cluster).await?) {
             if Instant::now() > deadline {
-                eprintln!("holdfast: the groups serve once their lost data is marked; see `holdfast admin status`");
+                eprintln!("holdfast: the groups serve once their lost data is marked; see `holdfast status`");
                 break;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -48,7 +48,7 @@ pub async fn run(cluster: &Cluster, risk: Risk, output: Output) -> Result<()> {
     };
     let mut lines: Vec<String> = accepted.iter().copied().map(line).collect();
     if faults.blocked.is_empty() {
-        lines.push("no group needs recovery; `holdfast admin status` shows the state of the cluster".into());
+        lines.push("no group needs recovery; `holdfast status` shows the state of the cluster".into());
     }
     let count = |some: &[&BlockedGroups]| some.iter().map(|blocked| blocked.groups).sum::<u32>();
     output.print(&json!({ "restarted": count(&accepted), "blocked": count(&left) }), lines.join("\n"))?;

@@ -1,4 +1,4 @@
-//! `holdfast admin sessions` and `holdfast admin fence`: lists the mounts of volumes, and ends their sessions.
+//! `holdfast sessions` and `holdfast admin fence`: lists the mounts of volumes, and ends their sessions.
 
 use crate::clock::now;
 use crate::common::{LEADER_TIMEOUT, ask_map, ask_status_v2, print_table, unexpected_response};
@@ -208,7 +208,7 @@ pub async fn fence(
 ) -> Result<ExitCode> {
     let has_filter = which.volume.is_some() || which.host.is_some() || which.instance.is_some();
     if ids.is_empty() && !has_filter {
-        bail!("no sessions selected; give session ids (see `holdfast admin sessions`), --volume, --host or --instance");
+        bail!("no sessions selected; give session ids (see `holdfast sessions`), --volume, --host or --instance");
     }
     let shards = shards_of(cluster, which).await?;
     // Listed first, so that a mount that resumes meanwhile is on one of the two lists.

@@ -1,4 +1,4 @@
-//! `holdfast admin snapshot`, and the volume commands that start from a snapshot: clones and rollbacks.
+//! `holdfast snapshot`, and the volume commands that start from a snapshot: clones and rollbacks.
 
 use crate::clock::date;
 use crate::common::{LEADER_TIMEOUT, print_table, volumes};
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-const LIST: &str = "`holdfast admin snapshot list`";
+const LIST: &str = "`holdfast snapshot list`";
 /// How long a listing waits for the surveys of space.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many families are surveyed at once. Each survey asks every group.
@@ -229,7 +229,7 @@ pub(crate) async fn list(cluster: &Cluster, only: Option<&str>, quick: bool, out
     });
     let reports: Vec<SnapshotReport<'_>> = reports.collect();
     if !quick && reports.iter().any(|report| report.bytes_exclusive.is_none()) {
-        eprintln!("holdfast: the storage nodes have not reported all space in time; see `holdfast admin status`");
+        eprintln!("holdfast: the storage nodes have not reported all space in time; see `holdfast status`");
     }
     if output.json {
         return output.print(&reports, "");
@@ -280,7 +280,7 @@ pub(crate) async fn roll_back(cluster: &Cluster, which: &SnapshotName, prompt: P
     let taken = date(snapshot.created);
     let Some(volume) = names::of_volumes(cluster).await?.remove(&snapshot.source) else {
         bail!(
-            "the volume of snapshot {full:?} was deleted; undelete it, or make a new one with `holdfast admin volume \
+            "the volume of snapshot {full:?} was deleted; undelete it, or make a new one with `holdfast volume \
              create NEW --from VOLUME@NAME`"
         );
     };

@@ -224,7 +224,7 @@ async fn changes_source(cluster: &Cluster, old: &StandbyStatus, new: &mut Follow
             |backup: &Backup| backup.origin.volume == new.source || backup.origin.key().to_string() == new.source;
         ensure!(
             listing.backups.iter().any(|backup| fits(backup) && !backup.is_partial()),
-            "there is no complete backup of {:?}, so {:?} keeps its source; see `holdfast admin backup list`",
+            "there is no complete backup of {:?}, so {:?} keeps its source; see `holdfast backup list`",
             new.source,
             old.name
         );
@@ -238,7 +238,7 @@ async fn wait(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output)
     let mut ends_left = 1;
     loop {
         let status = get(cluster, name).await?;
-        let task = status.task.as_ref().with_context(|| format!("{name:?} is stopped; see `holdfast admin status`"))?;
+        let task = status.task.as_ref().with_context(|| format!("{name:?} is stopped; see `holdfast status`"))?;
         match before.replace((task.last_success, task.failures)) {
             None => ends_left += u32::from(task.next_ms.is_none()),
             Some((success, failures)) => {
@@ -254,10 +254,7 @@ async fn wait(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output)
                 bail!("{name:?} cannot follow its source: {error}{}", advice.unwrap_or_default());
             }
             let point = status.point().with_context(|| format!("{name:?} holds no complete backup"))?;
-            ensure!(
-                !point.may_lack_data(),
-                "{name:?} has not fetched its lost data again; see `holdfast admin status`"
-            );
+            ensure!(!point.may_lack_data(), "{name:?} has not fetched its lost data again; see `holdfast status`");
             let backup = BackupId(point.backup);
             let taken = date(point.taken);
             let text = format!("standby {} holds backup {backup} from {taken}", escape::name(name));

@@ -1,4 +1,4 @@
-//! `holdfast admin storage`: adds, drains and removes storage nodes. Also formats their part of `admin status`.
+//! `holdfast admin storage`: adds, drains and removes storage nodes. Also formats their part of `holdfast status`.
 
 use crate::common::{LEADER_TIMEOUT, ask_status, ask_status_v2};
 use crate::hosts::HostColumn;
@@ -406,7 +406,7 @@ impl StorageReport {
         }
     }
 
-    /// The node's line in `admin status`.
+    /// The node's line in `holdfast status`.
     pub fn line(&self, column: HostColumn) -> String {
         let host = column.cell(self.host.as_deref());
         // The last report of a node that is down is outdated.

@@ -1,4 +1,4 @@
-//! `holdfast admin volume`: creates, clones, lists, describes, changes and deletes volumes.
+//! `holdfast volume`: creates, clones, lists, describes, changes and deletes volumes.
 
 use crate::common::{LEADER_TIMEOUT, ask_all, ask_status_v2, print_table, unexpected_response, volumes};
 use crate::confirm::Prompt;
@@ -148,7 +148,7 @@ pub async fn run(
 pub async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> {
     let origin = match &new.from {
         Some(from) => {
-            let hint = "take one with `holdfast admin snapshot create`";
+            let hint = "take one with `holdfast snapshot create`";
             let (volume, name) = split_name(from)
                 .with_context(|| format!("--from needs a snapshot as VOLUME@NAME, not {from:?}; {hint}"))?;
             Some(snapshot::get(cluster, volume, name).await?)
@@ -256,7 +256,7 @@ async fn note_deleted(cluster: &Cluster) {
     let volumes = deleted::list(cluster).await.unwrap_or_default();
     if !volumes.is_empty() {
         let bytes = readable::bytes(volumes.iter().fold(0, |sum, volume| volume.bytes_used.saturating_add(sum)));
-        eprintln!("deleted volumes: {}, with {bytes}; see `holdfast admin volume list --deleted`", volumes.len());
+        eprintln!("deleted volumes: {}, with {bytes}; see `holdfast volume list --deleted`", volumes.len());
     }
 }
 

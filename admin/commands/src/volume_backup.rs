@@ -1,4 +1,4 @@
-//! `holdfast admin backup`: backups of volumes, in an S3 bucket or a directory.
+//! `holdfast backup`: backups of volumes, in an S3 bucket or a directory.
 
 use crate::clock::date;
 use crate::common::{LEADER_TIMEOUT, ask_map, labelled_volumes, print_table, volumes};
@@ -244,7 +244,7 @@ async fn find_source(cluster: &Cluster, name: String) -> Result<NewBackup> {
         return Ok(NewBackup { volume: name, ..NewBackup::default() });
     }
     let Some((volume, snapshot)) = split_name(&name) else {
-        bail!("there is no volume {name:?}; list the volumes with `holdfast admin volume list`");
+        bail!("there is no volume {name:?}; list the volumes with `holdfast volume list`");
     };
     Snapshots::of(cluster, LEADER_TIMEOUT).get(volume, snapshot).await?;
     Ok(NewBackup { volume: volume.into(), snapshot: Some(snapshot.into()), ..NewBackup::default() })
@@ -444,7 +444,9 @@ async fn note_fork(cluster: &Cluster, created: &Created, url: &str, is_plain: bo
         eprintln!("holdfast: the status will not show the following: {}", format_chain(&error));
     }
     rival.map(|Rival { id, name, .. }| {
-        format!("volume {id} ({name:?}) of another cluster has the same history, and goes on too; see `holdfast admin status`")
+        format!(
+            "volume {id} ({name:?}) of another cluster has the same history, and goes on too; see `holdfast status`"
+        )
     })
 }
 

@@ -1,4 +1,4 @@
-//! `holdfast admin volume accept-zeros`: turns the given-up blocks of a volume and its snapshots into holes.
+//! `holdfast volume accept-zeros`: turns the given-up blocks of a volume and its snapshots into holes.
 //!
 //! Each round lists the blocks and has the shard's leader change them, until a listing finds none. A version that another
 //! volume reads too is first split among its readers, so that the other volume keeps its errors.
@@ -51,7 +51,7 @@ pub async fn accept(cluster: &Cluster, volume: &VolumeRecord, output: Output) ->
         if left != progress.0 {
             progress = (left, Instant::now());
         }
-        ensure!(progress.1.elapsed() < PATIENCE, "{left} chunks are left; see `holdfast admin status`, and try again");
+        ensure!(progress.1.elapsed() < PATIENCE, "{left} chunks are left; see `holdfast status`, and try again");
         for chunks in forked.chunks(ACCEPTED_MAX) {
             send(&[], chunks).await?;
         }

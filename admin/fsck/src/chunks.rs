@@ -283,7 +283,7 @@ fn verified_limit(next: &[ChunkFacts]) -> u32 {
 /// Why a request to a leader has failed.
 fn explain(error: &RequestError) -> String {
     if matches!(error, RequestError::Unavailable { .. }) {
-        return format!("{error}; is the cluster up? see `holdfast admin status`");
+        return format!("{error}; is the cluster up? see `holdfast status`");
     }
     error.to_string()
 }

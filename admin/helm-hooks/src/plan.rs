@@ -106,7 +106,7 @@ impl Servers {
         let (ordinal, state) = match self.members.get(&old) {
             _ if self.gone.contains(&old) => return Ok(None),
             None => {
-                bail!("{kind}.replace names {old}, but the cluster has no such server; `admin status` shows the ids")
+                bail!("{kind}.replace names {old}, but the cluster has no such server; `holdfast status` shows the ids")
             }
             Some((_, State::Superseded | State::Leaving)) => return Ok(None),
             Some(member) => *member,
@@ -122,12 +122,12 @@ impl Servers {
             // The deletion of its claim cannot be undone, but it can wait.
             ensure!(
                 self.members.values().all(|(_, other)| *other != State::Down),
-                "cannot finish replacing {kind} server {old} now: it works again and another is down; see `admin status`"
+                "cannot finish replacing {kind} server {old} now: it works again and another is down; see `holdfast status`"
             );
         }
         if let Some(reason) = &self.fragile {
             bail!(
-                "cannot replace {kind} server {old} now: {reason}; see `admin status` and docs/operations/runbooks.md"
+                "cannot replace {kind} server {old} now: {reason}; see `holdfast status` and docs/operations/runbooks.md"
             );
         }
         Ok(Some(change))

@@ -173,7 +173,7 @@ impl Release<'_> {
                 self.directory.has_authority() || matches!(change, Change::Remove { .. } | Change::Keep { .. }),
                 "a new server needs the certificate authority's key from `holdfast init`; add it with \
                  `kubectl -n {} create secret generic {}-authority --from-file=cluster/ca`, or set the values \
-                 to the servers that `admin status` shows",
+                 to the servers that `holdfast status` shows",
                 self.kubernetes.namespace(),
                 self.wanted.release
             );

@@ -46,12 +46,12 @@ pub enum Unanswered {
     #[error(
         "the first host, or the voter that has removed it, does not answer, and it alone has the list of hosts until the \
          upgrade is finalized. Start holdfast-host.service there. If that host is lost for good, remove it as `holdfast \
-         admin status` says"
+         status` says"
     )]
     OnlyFirst,
     #[error("the first host runs an older release; upgrade it, and restart its holdfast-host.service")]
     Older,
-    #[error("{0}; see `holdfast admin status`, then repeat this command")]
+    #[error("{0}; see `holdfast status`, then repeat this command")]
     Busy(String),
 }
 

@@ -1,4 +1,4 @@
-//! What this host adds to the findings of `admin status`: what a cluster that `holdfast host` set up still lacks, which
+//! What this host adds to the findings of `holdfast status`: what a cluster that `holdfast host` set up still lacks, which
 //! the leader does not count, and how servers are run here.
 
 use crate::local::host_dir::{HostDir, Record};

@@ -18,7 +18,7 @@
 //! | `agent` | `holdfast host serve`, the service on every host |
 //! | `registrar` | the part of a voter's agent that answers the hosts |
 //! | `restore` | `holdfast host restore`, and the agent's part in it |
-//! | `findings` | what this host adds to `admin status` |
+//! | `findings` | what this host adds to `holdfast status` |
 //! | `membership` | the steps that those share, such as adding a disk or starting a metadata server |
 //! | `compat` | the code for hosts of earlier releases |
 //! | `caller`, `candidates` | the calls to the registrars, and to metadata servers that the cluster does not list yet |

@@ -183,7 +183,7 @@ async fn carry_out(file: ClusterFile, cluster: Cluster, job: Job, supervision: S
         Ok(Outcome::Unpruned(error) | Outcome::Failed(error)) => {
             // The error may name files, and the log is a plain file.
             let is_plain = holdfast_admin::common::ask_map(&cluster).await.is_ok_and(|map| !map.is_encrypted());
-            let error = if is_plain { error } else { "see `holdfast admin status`" };
+            let error = if is_plain { error } else { "see `holdfast status`" };
             tracing::warn!(volume, %task, run, error, "scheduled run failed")
         }
         Err(_) => {}

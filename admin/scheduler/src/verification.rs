@@ -5,8 +5,8 @@ use holdfast_args::terminal::error::format_chain;
 use holdfast_backup::{BackupId, Control, Repository};
 use holdfast_wire::scheduler::Outcome;
 
-const REMEDY: &str = "See `holdfast admin backup verify URL`. A new backup repairs what its volume still has; remove the \
-                      other damaged backups with `holdfast admin backup prune URL ID`";
+const REMEDY: &str = "See `holdfast backup verify URL`. A new backup repairs what its volume still has; remove the \
+                      other damaged backups with `holdfast backup prune URL ID`";
 
 pub async fn run(repository: &Repository, control: &Control) -> Outcome {
     verify(repository, control).await.map_or_else(|error| Outcome::Failed(format_chain(&error)), |()| Outcome::Done)

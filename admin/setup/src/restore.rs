@@ -253,7 +253,7 @@ pub fn report(outcome: &Outcome) -> Vec<String> {
     }
     if outcome.deleted > 0 {
         lines.push(format!(
-            "{} volumes are deleted, and their retention starts again: see `holdfast admin volume list --deleted`",
+            "{} volumes are deleted, and their retention starts again: see `holdfast volume list --deleted`",
             outcome.deleted
         ));
     }

@@ -103,7 +103,7 @@ async fn renew(
         let mut activity = *activities.borrow_and_update();
         if activity == Activity::Ready && pulse.is_stalled(Instant::now()) {
             activity = Activity::Copying;
-            let reason = "the move makes no progress, so the volume takes mounts again; see `holdfast admin status`";
+            let reason = "the move makes no progress, so the volume takes mounts again; see `holdfast status`";
             announce(MoveStep::Blocked(reason.into()));
         }
         if let Err(error @ RequestError::Refused(MetadataError::Invalid { .. })) = moves.renew(own, activity).await {

@@ -28,7 +28,7 @@ const CACHED_NAMES: usize = 8192;
 /// Several times what a client sends at once. A restore writes each byte once, so more would not speed it up.
 const WRITE_BUFFER_BYTES: u64 = 64 << 20;
 
-/// What `admin sessions` shows as the mount point.
+/// What `holdfast sessions` shows as the mount point.
 pub const EXTRACT_MOUNT_POINT: &str = "(extract)";
 const RESTORE_MOUNT_POINT: &str = "(restore)";
 const FOLLOWER_MOUNT_POINT: &str = "(standby)";

@@ -218,8 +218,7 @@ impl State {
         if let Some(first) = down.first() {
             let names: Vec<String> = down.iter().map(|node| storage(*node).to_string()).collect();
             let verb = if down.len() == 1 { "is" } else { "are" };
-            let what =
-                format!("{}, which {verb} down and needed by a group; see `holdfast admin status`", names.join(", "));
+            let what = format!("{}, which {verb} down and needed by a group; see `holdfast status`", names.join(", "));
             add(Some(storage(*first)), what, down_since);
         }
         waits.into_values().collect()
@@ -230,7 +229,7 @@ impl State {
         match self.shards.get(&ShardId::VOLUMES).and_then(|shard| shard.leader) {
             _ if message.purpose == Purpose::Attach => {
                 "admission to the volume: another mount has to give up its lease, \
-                or its session has to end; see `holdfast admin sessions`"
+                or its session has to end; see `holdfast sessions`"
                     .into()
             }
             Some((leader, served)) if served > message.sent => format!(

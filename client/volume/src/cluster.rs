@@ -75,10 +75,9 @@ impl Refusal {
             Self::NotTaken(reason) => VolumeError::NotTaken { name, reason },
             Self::Unfinalized => VolumeError::Unfinalized,
             Self::Exists => VolumeError::Different { name, difference: "was just created by another request".into() },
-            Self::Busy { .. } => VolumeError::InUse {
-                name,
-                by: format!("{self}; `holdfast admin sessions` shows where. Unmount it first"),
-            },
+            Self::Busy { .. } => {
+                VolumeError::InUse { name, by: format!("{self}; `holdfast sessions` shows where. Unmount it first") }
+            }
             Self::Invalid(reason) => VolumeError::Invalid { reason },
             Self::Unavailable(reason) => VolumeError::Unavailable { reason },
             Self::Denied(reason) => VolumeError::Denied { reason },

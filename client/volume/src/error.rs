@@ -20,7 +20,7 @@ pub enum VolumeError {
         driver: String,
     },
     /// An administrator created the volume, so an orchestrator may not delete it.
-    #[error("volume {name:?} was created by an administrator; delete it with `holdfast admin volume delete`")]
+    #[error("volume {name:?} was created by an administrator; delete it with `holdfast volume delete`")]
     Administrators {
         /// Its name.
         name: String,
@@ -34,7 +34,7 @@ pub enum VolumeError {
         difference: String,
     },
     /// There is no such snapshot.
-    #[error("there is no snapshot {name:?}; see `holdfast admin snapshot list`")]
+    #[error("there is no snapshot {name:?}; see `holdfast snapshot list`")]
     NoSnapshot {
         /// Its id, or `VOLUME@NAME`.
         name: String,
@@ -176,7 +176,7 @@ pub enum VolumeError {
         reason: String,
     },
     /// The cluster does not answer. The request may have taken effect.
-    #[error("the cluster does not answer: {reason}; is it up? See `holdfast admin status`")]
+    #[error("the cluster does not answer: {reason}; is it up? See `holdfast status`")]
     Unavailable {
         /// The last error.
         reason: String,

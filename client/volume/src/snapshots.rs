@@ -172,11 +172,11 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
     pub(crate) async fn delete_found(&self, snapshot: &Snapshot) -> Result<(), VolumeError> {
         let kept = |reason: String| Err(VolumeError::SnapshotKept { name: snapshot.full_name(), reason });
         if !self.is_own(snapshot) {
-            return kept("an administrator or a schedule took it; use `holdfast admin snapshot delete`".into());
+            return kept("an administrator or a schedule took it; use `holdfast snapshot delete`".into());
         }
         match self.volumes.cluster().delete_snapshot(snapshot.id).await {
             Err(busy @ Refusal::Busy { .. }) => {
-                kept(format!("{busy}; `holdfast admin sessions` shows where. Unmount it first"))
+                kept(format!("{busy}; `holdfast sessions` shows where. Unmount it first"))
             }
             done => done.map_err(|refusal| refusal.about(&snapshot.full_name())),
         }

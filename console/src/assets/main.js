@@ -28,7 +28,7 @@ const VIEWS = [
 /** The header shows the age of a status that has missed two polls. */
 const DELAY_SHOWN_S = 5;
 const TROUBLES = {
-  silent: "The console process does not answer, so nothing here is current. Start it again: holdfast admin console",
+  silent: "The console process does not answer, so nothing here is current. Start it again: holdfast console",
   refused: "The console was started again and has a new token. Open the address that it printed.",
 };
 const READ_ONLY = "To make changes, start the console with --allow-changes.";

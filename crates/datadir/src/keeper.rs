@@ -309,9 +309,7 @@ impl Keeper {
                 let has_trouble = tokio::time::timeout(READ_EVERY, troubled).await.is_ok();
                 if has_trouble {
                     if !std::mem::replace(&mut was_troubled, true) {
-                        tracing::error!(
-                            "the key source does not open every data directory; see `holdfast admin status`"
-                        );
+                        tracing::error!("the key source does not open every data directory; see `holdfast status`");
                     }
                     tokio::time::sleep(READ_AGAIN).await;
                 }

@@ -1,4 +1,4 @@
-//! Tells the cluster that an upgrade of this mount has failed, for `holdfast admin sessions`.
+//! Tells the cluster that an upgrade of this mount has failed, for `holdfast sessions`.
 
 use crate::supervisor::Keeper;
 use holdfast_client::Client;

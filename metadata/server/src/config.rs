@@ -38,7 +38,7 @@ pub struct Config {
     pub certificate: PathBuf,
     /// The private key of `certificate` (PEM).
     pub key: PathBuf,
-    /// The number of copies of each chunk. Fixed when the cluster forms: `admin status` reports a later edit.
+    /// The number of copies of each chunk. Fixed when the cluster forms: `holdfast status` reports a later edit.
     pub replicas: u32,
     /// The number of placement groups: a power of two. Fixed like `replicas`.
     pub groups: u32,

@@ -1,4 +1,4 @@
-//! Keeps each server's last report on its data directories, for `admin status` and for the retirement of a disk key.
+//! Keeps each server's last report on its data directories, for `holdfast status` and for the retirement of a disk key.
 //!
 //! Every server reports to every metadata server. The list is in a file, so that it also has the servers that have been
 //! down since before this one's start.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 /// How long a shortage must have been over before the server restarts.
 const RESOURCES_LAST: Duration = Duration::from_secs(1);
-/// How long a halted server stays, so that `admin status` and one scrape of its metrics can show the cause.
+/// How long a halted server stays, so that `holdfast status` and one scrape of its metrics can show the cause.
 const EXIT_AFTER: Duration = Duration::from_secs(15);
 
 /// The halt of a shard.

@@ -1,4 +1,4 @@
-//! Remembers how each server was started, for the remedies of `admin status`.
+//! Remembers how each server was started, for the remedies of `holdfast status`.
 //!
 //! A server tells the metadata servers that it is connected to, and they tell each other. Each keeps its list in a
 //! file, so that it answers without a quorum, and about servers that have been down since before its own start.

@@ -1,4 +1,4 @@
-//! Which build serves each session, for `holdfast admin upgrade status` and `admin sessions`.
+//! Which build serves each session, for `holdfast admin upgrade status` and `holdfast sessions`.
 //!
 //! This is not replicated. Each server records it from the renewals it receives, and the admin command merges the
 //! results.

@@ -1,4 +1,4 @@
-//! Logs the start, progress and end of a rebuild, with the same figures as `admin status`.
+//! Logs the start, progress and end of a rebuild, with the same figures as `holdfast status`.
 
 use holdfast_wire::admin::RebuildStatus;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Tells the metadata servers how this node was started, for the remedies of `admin status`.
+//! Tells the metadata servers how this node was started, for the remedies of `holdfast status`.
 
 use crate::control::Control;
 use crate::heartbeat::Contact;

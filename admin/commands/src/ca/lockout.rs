@@ -31,7 +31,7 @@ pub async fn lock_out(path: &Path, id: u64, host: &Host) -> Result<()> {
     println!(
         "The certificate authority is rotated: servers refuse the old certificates, and close their connections. Hosts \
          that were off must join again, and credential directories that were not in use must be made again.\n\
-         Until now, the old key could create a credential or renew a certificate of one. Check `holdfast admin events`, \
+         Until now, the old key could create a credential or renew a certificate of one. Check `holdfast events`, \
          and review these credentials; `holdfast admin credential revoke NAME` ends one:"
     );
     for credential in valid_credentials(&connect(path)?).await?.iter().filter(|one| one.name != scheduler::CREDENTIAL) {

@@ -72,7 +72,7 @@ pub(crate) async fn take_back(
         match (tally.blocks, result.err().or(tally.failure)) {
             (0, None) => break,
             (0, Some(error)) if Instant::now() > deadline || error.downcast_ref() == Some(&Refusal::NoSpace) => {
-                bail!("{error:#}; {blocks} blocks were taken back. See `holdfast admin status`, and run this again")
+                bail!("{error:#}; {blocks} blocks were taken back. See `holdfast status`, and run this again")
             }
             (0, Some(_)) => sleep(PAUSE).await,
             _ => deadline = Instant::now() + PATIENCE,
@@ -81,7 +81,7 @@ pub(crate) async fn take_back(
     if !map.unmarked.is_empty() {
         eprintln!(
             "holdfast: warning: groups that were not marked or compared yet may have been left out. Keep the disks, and \
-             run this again once `holdfast admin status` no longer names such groups"
+             run this again once `holdfast status` no longer names such groups"
         );
     }
     Ok(report(blocks, &before, &given_up_files(cluster).await?))
@@ -313,8 +313,7 @@ fn report(blocks: u64, before: &[LostFile], after: &[LostFile]) -> (Value, Strin
     let changed = before.iter().filter(|file| blocks > 0 && !left.contains(&describe(file)));
     let files: Vec<String> = changed.map(|file| format!("{}:{}", file.volume, file.name())).collect();
     let mut lines = vec![match blocks {
-        0 => "nothing was taken back. If a node has just started, wait until `holdfast admin status` names its disk"
-            .into(),
+        0 => "nothing was taken back. If a node has just started, wait until `holdfast status` names its disk".into(),
         _ => format!(
             "took back {}. The bytes are as their disk last had them and may be outdated, so check these files:",
             readable::bytes(blocks * BLOCK_BYTES)

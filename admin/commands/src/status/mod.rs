@@ -1,4 +1,4 @@
-//! `holdfast admin status`: collects the cluster's health and prints it as text or JSON.
+//! `holdfast status`: collects the cluster's health and prints it as text or JSON.
 
 mod report;
 mod text;

@@ -1,4 +1,4 @@
-//! The text of `admin status`.
+//! The text of `holdfast status`.
 
 use super::report::{FindingReport, Report, ShardReport};
 use crate::disk_key::DirectoryReport;
@@ -121,7 +121,7 @@ fn leader_lines(report: &Report, column: HostColumn) -> Option<Vec<String>> {
         lines.push(format!("  {:>3}  {} on {} pid {}", session.id, session.mount_point, session.host, session.pid));
     }
     if sessions > SESSIONS_SHOWN {
-        lines.push(format!("  and {} more: holdfast admin sessions", sessions - SESSIONS_SHOWN));
+        lines.push(format!("  and {} more: holdfast sessions", sessions - SESSIONS_SHOWN));
     }
     Some(lines)
 }

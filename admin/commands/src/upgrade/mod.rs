@@ -44,7 +44,7 @@ async fn finalize(cluster: &Cluster, survey: &Survey, prompt: Prompt) -> Result<
     }
     if !survey.obstacles.is_empty() {
         bail!(
-            "cannot finalize: {}. Upgrade, start or remove these servers first. For one that is lost, `holdfast admin \
+            "cannot finalize: {}. Upgrade, start or remove these servers first. For one that is lost, `holdfast \
              status` prints the command that replaces it, which works at any feature level. Below level 4, a removed host's \
              successor must join first",
             survey.obstacles.join(", ")

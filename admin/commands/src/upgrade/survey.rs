@@ -114,7 +114,7 @@ impl Survey {
         format!("{builds}, feature level {}", self.feature_level)
     }
 
-    /// Notices for `admin status`. None of them makes the cluster unhealthy.
+    /// Notices for `holdfast status`. None of them makes the cluster unhealthy.
     pub(crate) fn notices(&self) -> Vec<Finding> {
         let see = "See which process runs which build: holdfast admin upgrade status";
         let mut notices = Vec::new();

@@ -97,7 +97,7 @@ async fn lost_files(cluster: &Cluster, map: &ClusterMap, report: &mut Report) {
                 let mut what =
                     format!("no replica has {}; reads there give EIO; restore or remove the file", file.extent());
                 if file.cause == lost::Cause::GivenUp {
-                    what += ", or see `holdfast admin volume accept-zeros`";
+                    what += ", or see `holdfast volume accept-zeros`";
                 }
                 report.found("lost", format!("{}:{}", file.volume, file.name()), what);
             }

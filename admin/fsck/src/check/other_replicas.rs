@@ -4,8 +4,8 @@
 //! * A node discards a few replicas at a time, so the others may wait for long. They are findings only if the node
 //!   removes nothing from any of them.
 //! * The primary of a group with damaged blocks may still be taking blocks from a former member, which is no finding.
-//!   Nor is a replica that stays for blocks that were given up. `admin status` reports that.
-//! * Dead nodes and failed disks cannot be listed. `admin status` reports them.
+//!   Nor is a replica that stays for blocks that were given up. `holdfast status` reports that.
+//! * Dead nodes and failed disks cannot be listed. `holdfast status` reports them.
 
 use super::report::Report;
 use crate::chunks::RETRIES;

@@ -42,7 +42,7 @@ async fn follow_map(host_dir: &HostDir, cluster: &Cluster, goes_on: impl Fn() ->
                 }
             }
             Ok(Response::Map(MapUpdate::Delta(delta))) => have = delta.to,
-            // `admin status` reports a cluster without a leader.
+            // `holdfast status` reports a cluster without a leader.
             Ok(_) | Err(_) => {}
         }
         tokio::time::sleep(PAUSE).await;

@@ -72,7 +72,7 @@ fn check_repeated(record: &Record, new: &NewCluster) -> Result<()> {
     }
     ensure!(
         new.replicas.is_none_or(|replicas| replicas == record.replicas),
-        "this host's cluster has {} replicas, which cannot change; `holdfast admin volume create --replicas` gives a \
+        "this host's cluster has {} replicas, which cannot change; `holdfast volume create --replicas` gives a \
          volume another number",
         record.replicas
     );

@@ -136,7 +136,7 @@ async fn take_out(host_dir: &HostDir, record: &Record, confirm: Confirm<'_>) -> 
     ensure!(
         status.stage != Stage::Left || status.lacks_data != Some(true),
         "this host was removed, but the cluster lacks data that its disks may have; nothing was changed. Follow `holdfast \
-         admin status` on a voter first. If you are sure that the data here is not needed, `{}` deletes it",
+         status` on a voter first. If you are sure that the data here is not needed, `{}` deletes it",
         command("leave --force")
     );
     confirm("This moves this host's data to the other hosts, and then deletes its servers and keys.")?;
@@ -163,7 +163,7 @@ pub async fn refuse_needed_copy(host_dir: &HostDir, record: &Record) -> Result<(
     ensure!(
         lacking == 0,
         "another machine runs as this host, but {lacking} groups lack a replica, and may need the data here; repeat this \
-         command once `holdfast admin status` shows none. {or_else}"
+         command once `holdfast status` shows none. {or_else}"
     );
     Ok(())
 }

@@ -17,7 +17,7 @@ pub async fn await_end(mut status: PollResponse, ask: impl AsyncFn() -> Result<P
         ensure!(
             started.elapsed() < PATIENCE,
             "the host is out of the cluster, but the signing key that it may know is not replaced yet. That goes on by \
-             itself while most voters run; see `holdfast admin status`, then repeat this command"
+             itself while most voters run; see `holdfast status`, then repeat this command"
         );
         tokio::time::sleep(POLL).await;
         status = ask().await?;

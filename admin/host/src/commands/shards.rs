@@ -13,7 +13,7 @@ pub async fn run(host_dir: &HostDir, last: ShardId) -> Result<()> {
     let record = host_dir.member()?;
     let request = Request::Shards { secret: record.secret.clone(), last };
     let missing: usize = Caller::of_administrator(host_dir, &record)?.ask(&request).await?;
-    println!("the number of metadata shards is set to {}; `holdfast admin status` shows their servers", last.0);
+    println!("the number of metadata shards is set to {}; `holdfast status` shows their servers", last.0);
     if missing > 0 {
         println!("Three servers for each shard need {}. {INVITE}", more_hosts(missing));
     }

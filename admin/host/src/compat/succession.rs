@@ -32,15 +32,14 @@ pub async fn inherit(
     confirm: impl Fn(&str) -> Result<()>,
 ) -> Result<u64> {
     ensure!(record.administers, "this host has no vote; run this command on a voter");
-    let mut view =
-        caller::leaders_view(host_dir).await.context("no metadata leader answers; see `holdfast admin status`")?;
+    let mut view = caller::leaders_view(host_dir).await.context("no metadata leader answers; see `holdfast status`")?;
     // At this level, the cluster keeps the former address of a server that has moved.
     for listed in host_dir.cluster_file()?.metadata {
         view.addresses.entry(listed.id).and_modify(|address| *address = listed.address);
     }
     let mut roster = Roster::default();
     let id = members::named(&roster, word, &view).ok().with_context(|| {
-        format!("no storage node is at {word:?}; give the id of the host's node, which `holdfast admin status` shows")
+        format!("no storage node is at {word:?}; give the id of the host's node, which `holdfast status` shows")
     })?;
     let node = view.nodes.get(&id);
     ensure!(node.is_none_or(|node| !node.is_alive), Unanswered::OnlyFirst);

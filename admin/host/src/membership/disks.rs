@@ -247,7 +247,7 @@ impl Drain {
                 );
             }
             if reported.elapsed() >= REPORT_EVERY {
-                eprintln!("waiting for {} groups to move to other disks; see `holdfast admin status`", left.len());
+                eprintln!("waiting for {} groups to move to other disks; see `holdfast status`", left.len());
                 reported = Instant::now();
             }
         }

@@ -37,7 +37,7 @@ fn check(findings: &[Finding], node: NodeId, disks: impl IntoIterator<Item = Dis
     {
         bail!(
             "storage node {} is down, and may have the only copy of blocks that the cluster lacks; nothing was changed. \
-             Start it, and follow `holdfast admin status`",
+             Start it, and follow `holdfast status`",
             node.0
         );
     }

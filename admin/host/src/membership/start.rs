@@ -77,7 +77,7 @@ pub async fn report(host_dir: &HostDir, record: &Record, services: &Services<'_>
     describe(host_dir, record, services).await;
     let Some(node) = record.storage.filter(|_| services.has_systemd()) else { return Ok(()) };
     if record.is_moving && !record.former_addresses.is_empty() {
-        eprintln!("The cluster serves once most voters know the new addresses; see `holdfast admin status`.");
+        eprintln!("The cluster serves once most voters know the new addresses; see `holdfast status`.");
         return Ok(());
     }
     let disks = servers::configured_disks(host_dir, record)?;

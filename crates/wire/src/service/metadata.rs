@@ -767,7 +767,7 @@ pub enum MetadataError {
         reason: String,
     },
     /// The volume is in use.
-    #[error("volume {name:?} is mounted in {}; `holdfast admin sessions` shows where", holdfast_types::readable::count((*.sessions).into(), "place"))]
+    #[error("volume {name:?} is mounted in {}; `holdfast sessions` shows where", holdfast_types::readable::count((*.sessions).into(), "place"))]
     Busy {
         /// The volume.
         name: String,

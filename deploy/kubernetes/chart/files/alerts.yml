@@ -23,7 +23,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Prometheus reaches no metadata server"
-          description: "The cluster's state is unknown. Run: holdfast admin status"
+          description: "The cluster's state is unknown. Run: holdfast status"
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-majority-of-the-metadata-servers-is-down
       - alert: HoldfastMetadataServerHalted
         expr: holdfast_metadata_halted > 0
@@ -37,7 +37,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.subject }} does not vote yet"
-          description: "holdfast admin status names the servers that it waits for."
+          description: "holdfast status names the servers that it waits for."
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-metadata-server-waits-for-its-peers
       - alert: HoldfastMetadataServerCutOff
         expr: >-
@@ -81,7 +81,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The metadata has fewer than three voters"
-          description: "`holdfast admin status` says whether a host is missing, or which port does not answer."
+          description: "`holdfast status` says whether a host is missing, or which port does not answer."
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-host-gets-no-vote
       - alert: HoldfastNoSpareHost
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="no_spare_host"})
@@ -89,7 +89,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The failure of one machine would stop the cluster"
-          description: "`holdfast admin status` names the machine."
+          description: "`holdfast status` names the machine."
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#one-failure-would-stop-the-cluster
       - alert: HoldfastVotesInOneDomain
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="votes_in_one_domain"})
@@ -97,7 +97,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Most metadata votes are in one zone or rack"
-          description: "`holdfast admin status` prints the command that moves one."
+          description: "`holdfast status` prints the command that moves one."
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#one-failure-would-stop-the-cluster
       - alert: HoldfastRemovedHostRuns
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="removed_host_runs"})
@@ -136,7 +136,7 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "A setting of {{ $labels.subject }} has no effect"
-          description: "holdfast admin status names it. Set it back, and restart the server."
+          description: "holdfast status names it. Set it back, and restart the server."
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-setting-has-no-effect
       - alert: HoldfastPoolNotFormed
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="pool_not_formed"})
@@ -160,7 +160,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.subject }} is refused or cut off"
-          description: "holdfast admin status gives the reason."
+          description: "holdfast status gives the reason."
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-storage-node-is-refused
       - alert: HoldfastDiskFailed
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="disk_failed"})
@@ -232,7 +232,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.subject }} is locked for lack of its disk key"
-          description: "Supply the key that holdfast admin status names. Do not replace or empty it."
+          description: "Supply the key that holdfast status names. Do not replace or empty it."
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-directory-is-locked
       - alert: HoldfastDiskKeyLost
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="disk_key_lost"})
@@ -304,7 +304,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Groups are unavailable after a crash"
-          description: "holdfast admin status names the disks that they wait for."
+          description: "holdfast status names the disks that they wait for."
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#groups-are-unavailable-after-a-crash
       - alert: HoldfastPoolNearlyFull
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="pool_nearly_full"})
@@ -352,7 +352,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.subject }} stores more than twice its limit"
-          description: "Its writes wait. See: holdfast admin status"
+          description: "Its writes wait. See: holdfast status"
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-volume-is-full
       - alert: HoldfastMetadataRolledBack
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_rolled_back"})
@@ -360,7 +360,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The metadata servers run from older copies of their directories"
-          description: "All mounts wait. See: holdfast admin status"
+          description: "All mounts wait. See: holdfast status"
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#all-metadata-servers-were-rolled-back
       - alert: HoldfastFilesLost
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="files_lost"})
@@ -416,7 +416,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A backup of {{ $labels.subject }} may have data that the volume has lost"
-          description: "See: holdfast admin status"
+          description: "See: holdfast status"
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-backup-or-a-standby-is-held
       - alert: HoldfastStandbyHeld
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="standby_held"})
@@ -424,7 +424,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The standby {{ $labels.subject }} may have data that its source has lost"
-          description: "See: holdfast admin status"
+          description: "See: holdfast status"
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-backup-or-a-standby-is-held
       - alert: HoldfastVolumeForked
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="volume_forked"})
@@ -432,7 +432,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Two sites go on with the history of {{ $labels.subject }}"
-          description: "See: holdfast admin status"
+          description: "See: holdfast status"
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-standby-fails-or-falls-behind
       - alert: HoldfastStandbyFailed
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="standby_failed"})
@@ -456,7 +456,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The move of {{ $labels.subject }} was interrupted"
-          description: "Continue or cancel it with: holdfast admin volume move"
+          description: "Continue or cancel it with: holdfast volume move"
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-move-is-unfinished
       - alert: HoldfastBlocksRepaired
         expr: increase(holdfast_storage_blocks_repaired_total[1h]) > 0

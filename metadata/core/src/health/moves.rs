@@ -13,7 +13,7 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
 fn of_move(moving: &Move, outage: Option<&str>) -> Finding {
     let subject = volume_subject(&moving.volume.name);
     let name = argument(&moving.volume.name);
-    let cancel = format!("give the move up: holdfast admin volume move --cancel {name}");
+    let cancel = format!("give the move up: holdfast volume move --cancel {name}");
     if let Some(outage) = outage.filter(|_| moving.activity != Activity::Stopped) {
         let summary = format!("the move of {subject} cannot go on, because {outage}");
         return Code::VolumeMoving.finding(&subject, summary, format!("Bring its target back, or {cancel}"));
@@ -22,12 +22,12 @@ fn of_move(moving: &Move, outage: Option<&str>) -> Finding {
         Activity::Stopped => (
             Code::MoveInterrupted,
             "was interrupted",
-            format!("Put --cancel after `move` to give it up, or continue it: holdfast admin volume move {name}"),
+            format!("Put --cancel after `move` to give it up, or continue it: holdfast volume move {name}"),
         ),
         Activity::Ready if moving.mounts > 0 => (
             Code::VolumeMoving,
             "waits until the volume and its snapshots are unmounted",
-            "Stop the volume's users, and start them again. See: holdfast admin sessions".into(),
+            "Stop the volume's users, and start them again. See: holdfast sessions".into(),
         ),
         Activity::Ready => (Code::VolumeMoving, "is in its last step", format!("Wait, or {cancel}")),
         Activity::Copying => (Code::VolumeMoving, "is copying", format!("Wait, or {cancel}")),

@@ -25,7 +25,7 @@ fn overfull(name: &str) -> Finding {
     let subject = volume_subject(name);
     let summary = format!("{subject} stores more than twice its limit on the storage nodes");
     let action = "Wait if many of its files were just removed. Otherwise fence any mount that you do not trust, and change \
-                  its limit with: holdfast admin volume limit";
+                  its limit with: holdfast volume limit";
     Code::VolumeOverfull.finding(subject, summary, action)
 }
 
@@ -47,12 +47,12 @@ fn pool(seen: &Observation, pool: &PoolStatus) -> Option<Finding> {
             }
         }
     }
-    let action = "Remove files, or delete and purge volumes (holdfast admin volume list --usage), free those disks of other \
+    let action = "Remove files, or delete and purge volumes (holdfast volume list --usage), free those disks of other \
                   data, or add a node.";
     let action = match deleted_bytes {
         None => action.to_owned(),
         Some(bytes) => format!(
-            "Deleted volumes hold {} until their retention ends (holdfast admin volume list --deleted). `holdfast admin \
+            "Deleted volumes hold {} until their retention ends (holdfast volume list --deleted). `holdfast \
              volume purge` frees that space now, and cannot be undone. {action}",
             readable::bytes(*bytes)
         ),
@@ -96,7 +96,7 @@ fn volume(volume: &VolumeUse) -> Option<Finding> {
     let summary =
         format!("{subject} is {}: it uses {used}", if code == Code::VolumeFull { "full" } else { "nearly full" });
     let action = format!(
-        "Remove files, or raise its limit, for example: holdfast admin volume limit {flag} {}",
+        "Remove files, or raise its limit, for example: holdfast volume limit {flag} {}",
         argument(&record.name)
     );
     Some(code.finding(subject, summary, action))

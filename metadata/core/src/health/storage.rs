@@ -32,11 +32,7 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
         findings.push(Code::GroupsNeedRecovery.finding("given-up groups", summary, action));
     }
     for (node, reason) in &seen.faults.refused {
-        findings.push(Code::NodeRefused.finding(
-            node_subject(*node),
-            reason,
-            "Do that, then run: holdfast admin status",
-        ));
+        findings.push(Code::NodeRefused.finding(node_subject(*node), reason, "Do that, then run: holdfast status"));
     }
     for (one, other, takes_us) in &seen.slow_paths {
         let subject = format!("the path between storage nodes {} and {}", one.0, other.0);

@@ -410,7 +410,7 @@ impl Monitor {
             // The error of a backup or a standby may name files, and the server's log is a plain file.
             let may_name_files = matches!(Code::named(&logged.code), Some(Code::BackupFailed | Code::StandbyFailed));
             if may_name_files && self.directories.iter().any(Directories::is_encrypting) {
-                logged.message = format!("{}: see `holdfast admin events`", logged.subject);
+                logged.message = format!("{}: see `holdfast events`", logged.subject);
                 logged.cause.clear();
             }
             out.push(Effect::Report(Report::Event(Box::new(logged))));
@@ -421,11 +421,7 @@ impl Monitor {
 /// An earlier leader's finding that stands until this leader has heard from every node.
 fn unconfirmed(start: &ClusterEvent) -> Option<Finding> {
     let code = Code::named(&start.code).filter(|code| FROM_HEARTBEATS.contains(code))?;
-    Some(code.finding(
-        &start.subject,
-        &start.message,
-        "The leader is new. In a few seconds, run: holdfast admin status",
-    ))
+    Some(code.finding(&start.subject, &start.message, "The leader is new. In a few seconds, run: holdfast status"))
 }
 
 fn taken_over(takeover: &Takeover, cluster: &Cluster) -> Draft {

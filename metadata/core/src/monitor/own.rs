@@ -70,7 +70,7 @@ impl Own {
                     self.leaderless.end(me, "has a quorum again", "a leader is elected", clock)
                 } else {
                     let summary = format!("no quorum: {} has no leader", server_subject(me));
-                    let action = "See which metadata servers are down: holdfast admin status";
+                    let action = "See which metadata servers are down: holdfast status";
                     let finding = Code::NoQuorum.finding(CLUSTER, summary, action);
                     self.leaderless.hold(finding, "a majority of the servers is down, cut off or waiting", clock)
                 };

@@ -243,7 +243,7 @@ impl Cleaner {
         let machine = &cx.cluster.machine;
         let invalid = |reason: &str| Err(MetadataError::Invalid { reason: reason.into() });
         let Some(family) = machine.volumes.get(&volume).map(|row| row.record.family()) else {
-            return invalid("the volume does not exist; see `holdfast admin volume list`");
+            return invalid("the volume does not exist; see `holdfast volume list`");
         };
         if machine.schedules.standbys().contains_key(&volume) {
             return invalid(
@@ -263,7 +263,7 @@ impl Cleaner {
             || machine.unmarked.given_up(cx.volumes.shard).any(|(group, _)| group.set() == set)
             || cleared.iter().chain(&forked).any(is_unmarked)
         {
-            let reason = "marks of lost data are still being stored; see `holdfast admin status`".into();
+            let reason = "marks of lost data are still being stored; see `holdfast status`".into();
             return Err(MetadataError::Unavailable { reason });
         }
         let forks = forked.into_iter().map(|chunk| (chunk, Marks::NONE));

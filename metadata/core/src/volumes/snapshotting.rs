@@ -399,7 +399,7 @@ impl Attempt {
                 wait("other snapshots of the volume or its clones take too long")
             }
             (Stage::Queued, _) if self.new.volumes.iter().any(|id| following::awaits_browsers(cx, *id)) => {
-                wait("a storage node has not acknowledged the deletion of a snapshot; see `holdfast admin status`")
+                wait("a storage node has not acknowledged the deletion of a snapshot; see `holdfast status`")
             }
             (Stage::Queued, _) => Next::Enter(Stage::Flushing),
             (Stage::Flushing | Stage::Pausing, _) => self.await_writers(cx, is_late),
@@ -412,7 +412,7 @@ impl Attempt {
                 if sealed.is_empty() {
                     wait("the cluster's metadata shard has no leader")
                 } else if !self.skipped.is_empty() && !self.is_enforced {
-                    wait("a storage node has not acknowledged the snapshot; see `holdfast admin status`")
+                    wait("a storage node has not acknowledged the snapshot; see `holdfast status`")
                 } else {
                     Next::Enter(Stage::Committing(sealed))
                 }
@@ -500,7 +500,7 @@ impl Attempt {
         if members().all(|(volume, own)| cx.look(|txn| families::is_storage_settled(txn, volume, own)) == Ok(true)) {
             Next::Enter(Stage::Sealing(writers))
         } else if is_late {
-            let reason = "storage nodes have not finished a truncation; see `holdfast admin status`";
+            let reason = "storage nodes have not finished a truncation; see `holdfast status`";
             Next::Finish(Err(failed(reason.into())))
         } else {
             Next::Wait

@@ -36,7 +36,7 @@ pub enum OpenError {
     },
     /// Durable data is missing. The disk must be replaced, or wiped and refilled from other members.
     #[error(
-        "the disk is damaged: {0}. If `holdfast admin status` shows no group waiting for it, empty its directory and create the file `new-disk` there"
+        "the disk is damaged: {0}. If `holdfast status` shows no group waiting for it, empty its directory and create the file `new-disk` there"
     )]
     Damaged(String),
     /// The checkpoint that ends an opening or a closing failed. The operator gets the same advice as for damage.

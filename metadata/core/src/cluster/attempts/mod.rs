@@ -79,7 +79,7 @@ impl Claim {
             ),
             OutsideWriter::Mover => format!(
                 "this is the unfinished copy of volume {name:?}, which is being moved. Finish that with `holdfast \
-                 admin volume move`, or give it up with --cancel"
+                 volume move`, or give it up with --cancel"
             ),
         })
     }

@@ -85,7 +85,7 @@ impl Retention {
             if machine.is_retained(entry) && rows.len() >= DELETED_MAX && with_files() >= DELETED_MAX {
                 let reason = format!(
                     "the cluster already keeps {DELETED_MAX} deleted volumes, which is its limit; purge some with \
-                     `holdfast admin volume purge`, or wait for their retention to end"
+                     `holdfast volume purge`, or wait for their retention to end"
                 );
                 return Err(MetadataError::Invalid { reason });
             }

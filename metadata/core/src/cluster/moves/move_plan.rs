@@ -84,7 +84,7 @@ fn require_open(machine: &Cluster, shards: ShardFacts<'_>, shard: ShardId) -> Re
         Some(summary) if summary.exists && summary.leader.is_none() => {
             return Err(MetadataError::Unavailable { reason: format!("metadata shard {number} has no leader") });
         }
-        Some(_) => format!("metadata shard {number} has too few servers to take volumes; see `holdfast admin status`"),
+        Some(_) => format!("metadata shard {number} has too few servers to take volumes; see `holdfast status`"),
         None => format!("there is no metadata shard {number}; add it with `holdfast admin metadata add --shard`"),
     };
     Err(MetadataError::Invalid { reason })

@@ -70,7 +70,7 @@ fn find_pool<'a>(machine: &Cluster, name: &'a str) -> Result<Pool<'a>, MetadataE
     }
     let reason = if machine.changing_disks().iter().any(|disk| disk.to == pool) {
         format!(
-            "pool {name} has no disk yet: those that name it still hold groups of another pool; see `holdfast admin status`"
+            "pool {name} has no disk yet: those that name it still hold groups of another pool; see `holdfast status`"
         )
     } else {
         let names: Vec<String> = pools.keys().map(|pool| machine.pool_name(*pool)).collect();

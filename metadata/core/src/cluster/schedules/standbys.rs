@@ -101,9 +101,7 @@ fn follow(
         return Err(invalid("the volume was changed during the request; try again".into()));
     }
     if cluster.moves.involving(volume).is_some() {
-        return Err(invalid(format!(
-            "{name:?} is part of a move; finish or cancel that with `holdfast admin volume move`"
-        )));
+        return Err(invalid(format!("{name:?} is part of a move; finish or cancel that with `holdfast volume move`")));
     }
     if !cluster.schedules.targets().contains_key(&following.target) {
         let target = &following.target;

@@ -61,7 +61,7 @@ impl Doubts {
 /// The answer to a request that is held.
 pub(crate) fn refusal(timeline: &Timeline) -> MetadataError {
     let reason = match timeline.rollback() {
-        Some(_) => "the metadata servers run from older copies of their directories; see `holdfast admin status`",
+        Some(_) => "the metadata servers run from older copies of their directories; see `holdfast status`",
         None => "the metadata server is comparing its history with the storage nodes; try again",
     };
     MetadataError::Unavailable { reason: reason.into() }
