@@ -1,6 +1,8 @@
 //! Repeats requests to an S3 server. Time bounds the retries, and each attempt has a limit that suits its size.
 //!
 //! Every request of a repository may be repeated, and may take effect after it was given up.
+//!
+//! `backon` cannot tell an attempt how the last one went, which its limit depends on.
 
 use crate::failure::{Failure, Silence};
 use object_store::{Error, Result};
@@ -10,7 +12,7 @@ use std::time::{Duration, Instant};
 const ATTEMPT: Duration = Duration::from_secs(10);
 const ATTEMPT_PER_MIB: Duration = Duration::from_secs(4);
 /// No attempt begins later than this after the first, or than four times the first one's limit.
-const PATIENCE: Duration = Duration::from_secs(300);
+const PATIENCE: Duration = Duration::from_mins(5);
 /// The first and the longest pause between attempts.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// The attempts and the time for a server that has never answered.

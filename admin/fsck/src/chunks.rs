@@ -2,7 +2,7 @@
 
 use crate::end_sums::EndSums;
 use crate::observation::{File, Observation, Replicas};
-use crate::retry::retry;
+use backon::{ConstantBuilder, Retryable};
 use futures_util::future::try_join_all;
 use holdfast_client::{Cluster, RequestError};
 use holdfast_types::limits::CHUNK_BYTES;
@@ -20,6 +20,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// For a part of the check that may fail because a view changes, or a node restarts or is about to count as dead.
+pub(crate) const RETRIES: ConstantBuilder = ConstantBuilder::new().with_delay(Duration::from_secs(1)).with_max_times(9);
 /// The most chunks per request.
 const LIST: u32 = 256;
 /// What one request makes a node read for verification, at most.
@@ -27,7 +29,7 @@ const VERIFIED_BYTES_MAX: u64 = 64 << 20;
 /// So many chunks fit into that, whatever their lengths.
 const LIST_VERIFIED: u32 = (VERIFIED_BYTES_MAX / CHUNK_BYTES) as u32;
 /// How long a node may take to list them.
-const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+const LIST_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a leader may take to answer, including an election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -78,7 +80,7 @@ impl Chunks {
     /// Makes the first pass over all chunks of the group.
     pub fn suspects(&self, verify: bool) -> Pin<Box<dyn Future<Output = Result<Scan, String>> + Send + '_>> {
         // Boxed, so that the future is compiled here and not in the calling crate.
-        Box::pin(retry(move || self.scan_once(verify)))
+        Box::pin((move || self.scan_once(verify)).retry(RETRIES))
     }
 
     async fn scan_once(&self, verify: bool) -> Result<Scan, String> {
@@ -281,7 +283,7 @@ fn verified_limit(next: &[ChunkFacts]) -> u32 {
 /// Why a request to a leader has failed.
 fn explain(error: &RequestError) -> String {
     if matches!(error, RequestError::Unavailable { .. }) {
-        return format!("{error}; is the cluster up? see `holdfast admin status`");
+        return format!("{error}; is the cluster up? see `holdfast status`");
     }
     error.to_string()
 }

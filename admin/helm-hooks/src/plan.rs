@@ -7,6 +7,7 @@
 //! without it.
 
 use anyhow::{Result, bail, ensure};
+use holdfast_args::ServerKind;
 use holdfast_setup::pods;
 use holdfast_types::ShardId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,10 +25,9 @@ pub enum State {
 }
 
 /// The servers of one kind.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Servers {
-    /// `metadata` or `storage`.
-    pub kind: &'static str,
+    pub kind: ServerKind,
     /// The id in each pod's configuration, by ordinal.
     pub configured: BTreeMap<u64, u64>,
     /// The ordinal and state of each server in the cluster, by id.
@@ -56,6 +56,19 @@ pub enum Change {
 }
 
 impl Servers {
+    /// Servers of which only the configuration is known.
+    pub fn new(kind: ServerKind, configured: BTreeMap<u64, u64>) -> Self {
+        Self {
+            kind,
+            configured,
+            members: BTreeMap::new(),
+            gone: BTreeSet::new(),
+            is_managed_by_hand: false,
+            terminating: BTreeSet::new(),
+            fragile: None,
+        }
+    }
+
     fn unused_id(&self, ordinal: u64) -> u64 {
         let is_used = |id: &u64| {
             self.members.contains_key(id) || self.gone.contains(id) || self.configured.values().any(|other| other == id)
@@ -93,7 +106,7 @@ impl Servers {
         let (ordinal, state) = match self.members.get(&old) {
             _ if self.gone.contains(&old) => return Ok(None),
             None => {
-                bail!("{kind}.replace names {old}, but the cluster has no such server; `admin status` shows the ids")
+                bail!("{kind}.replace names {old}, but the cluster has no such server; `holdfast status` shows the ids")
             }
             Some((_, State::Superseded | State::Leaving)) => return Ok(None),
             Some(member) => *member,
@@ -109,12 +122,12 @@ impl Servers {
             // The deletion of its claim cannot be undone, but it can wait.
             ensure!(
                 self.members.values().all(|(_, other)| *other != State::Down),
-                "cannot finish replacing {kind} server {old} now: it works again and another is down; see `admin status`"
+                "cannot finish replacing {kind} server {old} now: it works again and another is down; see `holdfast status`"
             );
         }
         if let Some(reason) = &self.fragile {
             bail!(
-                "cannot replace {kind} server {old} now: {reason}; see `admin status` and docs/operations/runbooks.md"
+                "cannot replace {kind} server {old} now: {reason}; see `holdfast status` and docs/operations/runbooks.md"
             );
         }
         Ok(Some(change))
@@ -157,7 +170,7 @@ mod tests {
     fn running(count: u64) -> Servers {
         let configured = (1..=count).map(|id| (id, id)).collect();
         let members = (1..=count).map(|id| (id, (id, State::Up))).collect();
-        Servers { kind: "storage", configured, members, ..Servers::default() }
+        Servers { members, ..Servers::new(ServerKind::Storage, configured) }
     }
 
     #[test]

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 /// How long all registrars may be unreachable, how long the cluster may lack a leader, and how long one attempt may
 /// take.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(10);
-const BUSY_MAX: Duration = Duration::from_secs(60);
+const BUSY_MAX: Duration = Duration::from_mins(1);
 const ATTEMPT: Duration = Duration::from_secs(30);
 /// How long a registrar may take to follow a change of the authority.
 const DISTRUSTED_MAX: Duration = Duration::from_secs(6);
@@ -46,12 +46,12 @@ pub enum Unanswered {
     #[error(
         "the first host, or the voter that has removed it, does not answer, and it alone has the list of hosts until the \
          upgrade is finalized. Start holdfast-host.service there. If that host is lost for good, remove it as `holdfast \
-         admin status` says"
+         status` says"
     )]
     OnlyFirst,
     #[error("the first host runs an older release; upgrade it, and restart its holdfast-host.service")]
     Older,
-    #[error("{0}; see `holdfast admin status`, then repeat this command")]
+    #[error("{0}; see `holdfast status`, then repeat this command")]
     Busy(String),
 }
 

@@ -26,7 +26,7 @@ const STALE: Duration = Duration::from_secs(6);
 const LOOK: Duration = Duration::from_millis(500);
 const _: () = assert!(IDLE_BEAT.as_millis() <= PATIENCE.as_millis(), "the first wait after a rest is reported on time");
 /// A wait is logged again after the first of these times if its description has changed, and else after the second.
-const REPEAT: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(60);
+const REPEAT: Range<Duration> = Duration::from_secs(3)..Duration::from_mins(1);
 
 /// Something that a mount is waiting for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -218,8 +218,7 @@ impl State {
         if let Some(first) = down.first() {
             let names: Vec<String> = down.iter().map(|node| storage(*node).to_string()).collect();
             let verb = if down.len() == 1 { "is" } else { "are" };
-            let what =
-                format!("{}, which {verb} down and needed by a group; see `holdfast admin status`", names.join(", "));
+            let what = format!("{}, which {verb} down and needed by a group; see `holdfast status`", names.join(", "));
             add(Some(storage(*first)), what, down_since);
         }
         waits.into_values().collect()
@@ -230,7 +229,7 @@ impl State {
         match self.shards.get(&ShardId::VOLUMES).and_then(|shard| shard.leader) {
             _ if message.purpose == Purpose::Attach => {
                 "admission to the volume: another mount has to give up its lease, \
-                or its session has to end; see `holdfast admin sessions`"
+                or its session has to end; see `holdfast sessions`"
                     .into()
             }
             Some((leader, served)) if served > message.sent => format!(

@@ -22,7 +22,7 @@ pub const PAGE: u32 = 1000;
 /// the reason.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long storage nodes may take to acknowledge a fence. Longer than it takes to remove a silent node.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const FENCE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Why a request to the cluster failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,10 +75,9 @@ impl Refusal {
             Self::NotTaken(reason) => VolumeError::NotTaken { name, reason },
             Self::Unfinalized => VolumeError::Unfinalized,
             Self::Exists => VolumeError::Different { name, difference: "was just created by another request".into() },
-            Self::Busy { .. } => VolumeError::InUse {
-                name,
-                by: format!("{self}; `holdfast admin sessions` shows where. Unmount it first"),
-            },
+            Self::Busy { .. } => {
+                VolumeError::InUse { name, by: format!("{self}; `holdfast sessions` shows where. Unmount it first") }
+            }
             Self::Invalid(reason) => VolumeError::Invalid { reason },
             Self::Unavailable(reason) => VolumeError::Unavailable { reason },
             Self::Denied(reason) => VolumeError::Denied { reason },

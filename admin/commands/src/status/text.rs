@@ -1,10 +1,10 @@
-//! The text of `admin status`.
+//! The text of `holdfast status`.
 
 use super::report::{FindingReport, Report, ShardReport};
 use crate::disk_key::DirectoryReport;
 use crate::hosts::HostColumn;
 use crate::pools;
-use holdfast_args::terminal::shell::quote;
+use holdfast_types::escape::quote;
 use holdfast_types::{escape, readable};
 use holdfast_wire::health::Severity;
 use std::collections::BTreeMap;
@@ -121,7 +121,7 @@ fn leader_lines(report: &Report, column: HostColumn) -> Option<Vec<String>> {
         lines.push(format!("  {:>3}  {} on {} pid {}", session.id, session.mount_point, session.host, session.pid));
     }
     if sessions > SESSIONS_SHOWN {
-        lines.push(format!("  and {} more: holdfast admin sessions", sessions - SESSIONS_SHOWN));
+        lines.push(format!("  and {} more: holdfast sessions", sessions - SESSIONS_SHOWN));
     }
     Some(lines)
 }

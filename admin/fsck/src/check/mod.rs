@@ -49,7 +49,7 @@ const RECHECKS_MAX: u32 = 20;
 const SUSPECTS_MAX: usize = 1000;
 
 /// How long to search for the paths of files with lost blocks.
-const PATHS_TIMEOUT: Duration = Duration::from_secs(600);
+const PATHS_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The command's flags.
 pub struct Options {
@@ -97,7 +97,7 @@ async fn lost_files(cluster: &Cluster, map: &ClusterMap, report: &mut Report) {
                 let mut what =
                     format!("no replica has {}; reads there give EIO; restore or remove the file", file.extent());
                 if file.cause == lost::Cause::GivenUp {
-                    what += ", or see `holdfast admin volume accept-zeros`";
+                    what += ", or see `holdfast volume accept-zeros`";
                 }
                 report.found("lost", format!("{}:{}", file.volume, file.name()), what);
             }

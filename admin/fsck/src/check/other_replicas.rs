@@ -4,11 +4,12 @@
 //! * A node discards a few replicas at a time, so the others may wait for long. They are findings only if the node
 //!   removes nothing from any of them.
 //! * The primary of a group with damaged blocks may still be taking blocks from a former member, which is no finding.
-//!   Nor is a replica that stays for blocks that were given up. `admin status` reports that.
-//! * Dead nodes and failed disks cannot be listed. `admin status` reports them.
+//!   Nor is a replica that stays for blocks that were given up. `holdfast status` reports that.
+//! * Dead nodes and failed disks cannot be listed. `holdfast status` reports them.
 
 use super::report::Report;
-use crate::retry::retry;
+use crate::chunks::RETRIES;
+use backon::Retryable;
 use holdfast_admin::common::{SERVER_TIMEOUT, ask_map};
 use holdfast_admin::{lost, salvage};
 use holdfast_client::Cluster;
@@ -65,7 +66,7 @@ pub(super) async fn check(cluster: &Cluster, map: &ClusterMap, report: &mut Repo
     let kept = Arc::new(salvage::kept(cluster, map).await.unwrap_or_default());
     let check_node = |id: NodeId| {
         let (cluster, kept) = (cluster.clone(), Arc::clone(&kept));
-        async move { (id, retry(|| account(&cluster, id, &kept)).await) }
+        async move { (id, (|| account(&cluster, id, &kept)).retry(RETRIES).await) }
     };
     let running: JoinSet<_> = map.nodes.keys().copied().map(check_node).collect();
     let mut leftovers = Vec::new();

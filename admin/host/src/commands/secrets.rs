@@ -7,7 +7,7 @@ use holdfast_wire::hosts::Stage;
 use std::time::{Duration, Instant};
 
 /// How long the cluster may take to replace its signing key: many rounds of its servers.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_mins(1);
 const POLL: Duration = Duration::from_millis(250);
 
 /// Returns the first status of a departed host in which its keys are no longer ending.
@@ -17,7 +17,7 @@ pub async fn await_end(mut status: PollResponse, ask: impl AsyncFn() -> Result<P
         ensure!(
             started.elapsed() < PATIENCE,
             "the host is out of the cluster, but the signing key that it may know is not replaced yet. That goes on by \
-             itself while most voters run; see `holdfast admin status`, then repeat this command"
+             itself while most voters run; see `holdfast status`, then repeat this command"
         );
         tokio::time::sleep(POLL).await;
         status = ask().await?;

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// How long a storage node may take to register: it first writes its journals.
-const REGISTER_TIMEOUT: Duration = Duration::from_secs(120);
+const REGISTER_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long a command then waits for the pool and the voters.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// After this long, the command says what it waits for.
@@ -77,7 +77,7 @@ pub async fn report(host_dir: &HostDir, record: &Record, services: &Services<'_>
     describe(host_dir, record, services).await;
     let Some(node) = record.storage.filter(|_| services.has_systemd()) else { return Ok(()) };
     if record.is_moving && !record.former_addresses.is_empty() {
-        eprintln!("The cluster serves once most voters know the new addresses; see `holdfast admin status`.");
+        eprintln!("The cluster serves once most voters know the new addresses; see `holdfast status`.");
         return Ok(());
     }
     let disks = servers::configured_disks(host_dir, record)?;

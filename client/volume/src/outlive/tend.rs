@@ -10,6 +10,8 @@
 use super::files::below;
 use super::program::PROGRAM;
 use super::root::{HOME, furnish};
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::HashSet;
 use std::fs::{File, Metadata};
@@ -19,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The pause between rounds: about the time that a kubelet takes to deliver a changed Secret.
-const ROUND: Duration = Duration::from_secs(60);
+const ROUND: Duration = Duration::from_mins(1);
 /// The pause between upgrades, so that a host's workers do not all restart at once: about the duration of one.
 const STAGGER: Duration = Duration::from_millis(200);
 
@@ -75,8 +77,7 @@ impl Process {
             return None;
         }
         let is_outdated = !is_same(&about.join("exe").metadata().ok()?, &home.join(PROGRAM).metadata().ok()?);
-        let status = holdfast_mounts::read_proc(about.join("status")).ok()?;
-        let parent = holdfast_mounts::proc_field(&status, "PPid:")?.parse().ok()?;
+        let parent = Stat::from_file(about.join("stat")).ok()?.ppid;
         Some(Self { id, parent, is_worker, root, is_outdated })
     }
 }
