@@ -128,6 +128,41 @@ const UNSAFE_MODULES: &[&str] = &[
     "crates/datadir/src/fscrypt",
 ];
 
+/// The files below `metadata/core/src/` that `apply` runs, or that check its rows, and that follow old rules.
+const WITH_OLD_RULES: &[&str] = &[
+    "cluster/apply.rs",
+    "cluster/attempts/mod.rs",
+    "cluster/attempts/move_rules.rs",
+    "cluster/ceilings/mod.rs",
+    "cluster/credentials/mod.rs",
+    "cluster/deleted/retired.rs",
+    "cluster/groups/homes.rs",
+    "cluster/groups/pool_changes.rs",
+    "cluster/groups/pools.rs",
+    "cluster/mod.rs",
+    "cluster/moves/mod.rs",
+    "cluster/snapshots/branches.rs",
+    "cluster/snapshots/browsers.rs",
+    "cluster/snapshots/mod.rs",
+    "cluster/volumes/mod.rs",
+    "invariants.rs",
+    "leftovers.rs",
+    "ops/",
+    "revisions.rs",
+    "volumes/absences/register.rs",
+    "volumes/absences/uses.rs",
+    "volumes/families.rs",
+    "volumes/lengths.rs",
+    "volumes/mod.rs",
+    "volumes/possible_writes.rs",
+    "volumes/recount_queue.rs",
+    "volumes/replays.rs",
+    "volumes/reply_cache.rs",
+    "volumes/sessions.rs",
+    "volumes/sparing.rs",
+    "volumes/takings.rs",
+];
+
 /// Fails with all offences, one per line.
 fn report(offences: &[String]) {
     assert!(offences.is_empty(), "{} to fix:\n  {}", offences.len(), offences.join("\n  "));
@@ -406,6 +441,19 @@ fn unsafe_code_is_in_the_listed_modules_only() {
             if parts.any(|part| part == word) {
                 offences.push(format!("{name}:{}: {word} code belongs to {}", number + 1, UNSAFE_MODULES.join(", ")));
             }
+        }
+    }
+    report(&offences);
+}
+
+#[test]
+fn only_apply_knows_the_rules_of_old_feature_levels() {
+    let mut offences = Vec::new();
+    for (name, text) in rust_files() {
+        let Some(file) = name.strip_prefix("metadata/core/src/") else { continue };
+        let is_listed = WITH_OLD_RULES.iter().any(|listed| file.starts_with(listed));
+        if !is_listed && text.split(|c: char| !c.is_alphanumeric()).any(|word| word == "Revision") {
+            offences.push(format!("{name} names a Revision, but only `apply` meets a level below the lowest"));
         }
     }
     report(&offences);

@@ -6,7 +6,6 @@
 use holdfast_admin::common::ask_map;
 use holdfast_client::{Cluster, Member};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
-use holdfast_wire::level::Feature;
 use holdfast_wire::traffic::{Tally, Traffic};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -84,11 +83,11 @@ impl History {
         let mut ticks = tokio::time::interval_at(Instant::now() + INTERVAL, INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let first = members.borrow().clone();
-        let mut before = ask_all(cluster, &first, &Reports::new()).await;
+        let mut before = ask_all(cluster, &first).await;
         loop {
             ticks.tick().await;
             let members = members.borrow().clone();
-            let now = ask_all(cluster, &members, &before).await;
+            let now = ask_all(cluster, &members).await;
             let sample = Sample { at_ms: now_ms(), ..Sample::between(&before, &now, members.len()) };
             before = now;
             let mut samples = self.0.lock();
@@ -135,22 +134,17 @@ async fn find_members(cluster: &Cluster, found: watch::Sender<Vec<Member>>) {
     }
 }
 
-async fn ask_all(cluster: &Cluster, members: &[Member], before: &Reports) -> Reports {
+async fn ask_all(cluster: &Cluster, members: &[Member]) -> Reports {
     let asked = members.iter().map(|member| {
         let server = Server::of(member);
         let cluster = cluster.clone();
         let member = member.clone();
-        let has_answered = before.contains_key(&server);
-        async move { Some((server, ask(&cluster, &member, has_answered).await?)) }
+        async move { Some((server, ask(&cluster, &member).await?)) }
     });
     JoinSet::from_iter(asked).join_all().await.into_iter().flatten().collect()
 }
 
-async fn ask(cluster: &Cluster, member: &Member, has_answered: bool) -> Option<Traffic> {
-    // A server of release 0.1.0 would log a warning at each request.
-    if !has_answered && !cluster.build_of(member, ANSWER_TIMEOUT).await?.knows(Feature::ServerReports) {
-        return None;
-    }
+async fn ask(cluster: &Cluster, member: &Member) -> Option<Traffic> {
     let answer = match member {
         Member::Metadata(id) => cluster.ask_server(*id, AdminRequest::Traffic, ANSWER_TIMEOUT).await,
         Member::Storage(id, at) => cluster.ask_storage(*id, at, AdminRequest::Traffic, ANSWER_TIMEOUT).await,

@@ -20,7 +20,6 @@ pub(crate) fn code(error: &VolumeError) -> Code {
         | VolumeError::Administrators { .. }
         | VolumeError::SnapshotKept { .. }
         | VolumeError::NotTaken { .. }
-        | VolumeError::Unfinalized
         | VolumeError::AttachedElsewhere { .. }
         | VolumeError::NotAttached { .. }
         | VolumeError::Unpublished { .. }

@@ -8,6 +8,7 @@ use holdfast_tests::command::{holdfast, must, repository};
 use holdfast_tests::report::long;
 use holdfast_tests::site::{LIMIT, SERVERS, Site};
 use holdfast_tests::{can_mount, releases, until};
+use holdfast_wire::level::Level;
 use std::process::Command;
 
 /// The servers of the second shard, which the data sets have from release 0.3.0 on.
@@ -80,6 +81,10 @@ pub(crate) fn compare(site: &mut Site, when: &str) -> Result<()> {
     site.admin(&["fsck"]).map(drop)
 }
 
+fn format_of(level: Level) -> String {
+    format!("format {}", holdfast_metadata_server::format::of_level(level))
+}
+
 /// The first words of each metadata server's `IDENTITY`.
 fn formats(site: &Site) -> Result<Vec<String>> {
     let format = |name: &&str| {
@@ -87,6 +92,34 @@ fn formats(site: &Site) -> Result<Vec<String>> {
         Ok(identity.split(' ').take(2).collect::<Vec<_>>().join(" "))
     };
     metadata_servers(site).iter().map(format).collect()
+}
+
+/// Starts servers, and waits until the cluster is healthy. One below the lowest level must say what it waits for, with its
+/// directories unchanged in format, and then gets the operator's word.
+pub(crate) fn start(site: &mut Site, servers: &[&str]) -> Result<()> {
+    let released = formats(site)?;
+    site.launch(servers, &holdfast()?)?;
+    let is_closed = until("a healthy cluster, or one that waits for its operator", LIMIT, || {
+        let said = site.try_admin(&["status"])?;
+        let is_closed = said.stderr.contains("serves nothing below level");
+        ensure!(said.success || is_closed, "{}{}", said.stdout, said.stderr);
+        Ok(is_closed)
+    })?;
+    assert_eq!(is_closed, released.iter().all(|format| *format < format_of(Level::LOWEST)), "{released:?}");
+    if is_closed {
+        until("a log that names the command", LIMIT, || {
+            ensure!(site.process(servers[0])?.log().contains("run: holdfast admin upgrade finalize"));
+            Ok(())
+        })?;
+        let unconfirmed = site.try_admin(&["upgrade", "finalize"])?;
+        assert!(!unconfirmed.success && unconfirmed.stderr.contains("--yes"), "{}", unconfirmed.stderr);
+        assert_eq!(formats(site)?, released, "the release must still be able to open the directories");
+        assert_eq!(site.admin_json(&["upgrade", "finalize", "--yes"])?["feature_level"], Level::LOWEST.0);
+    }
+    for name in servers {
+        site.process(name)?.wait_ready(LIMIT)?;
+    }
+    site.wait_healthy()
 }
 
 fn finalize(site: &Site) -> Result<()> {
@@ -98,15 +131,18 @@ fn finalize(site: &Site) -> Result<()> {
 
 /// Compares before finalizing, after it, and after every server was killed.
 fn open_finalize_and_restart(site: &mut Site, unfinalized: impl FnOnce(&mut Site) -> Result<()>) -> Result<()> {
-    let released = formats(site)?;
     let servers = present(site, &[&SERVERS[..], &SHARD_2[..]].concat());
-    site.start(&servers, &holdfast()?)?;
+    start(site, &servers)?;
     compare(site, "before finalizing")?;
     unfinalized(site)?;
-    assert_eq!(formats(site)?, released, "the release must still be able to open the directories");
+    let [lowest, newest] = [Level::LOWEST, Level::NEWEST].map(format_of);
+    assert!(
+        formats(site)?.iter().all(|format| *format == lowest),
+        "the previous release must still open the directories"
+    );
     finalize(site)?;
-    until("directories that the release refuses", LIMIT, || {
-        ensure!(formats(site)?.iter().all(|format| *format != released[0]), "one still has the released format");
+    until("directories that the previous release refuses", LIMIT, || {
+        ensure!(formats(site)?.iter().all(|format| *format == newest), "one still has the earlier format");
         Ok(())
     })?;
     compare(site, "after finalizing")?;

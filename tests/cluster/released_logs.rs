@@ -3,7 +3,7 @@
 //! A server that loses power before it has synced its tables has only its log, so a rule of `apply` may never change.
 //! Two of the three founders lose their tables here. The third keeps what the release's own `apply` has written.
 
-use crate::released_data::{PROGRAMS, SHARD_2, compare, present, sites, unpacked};
+use crate::released_data::{PROGRAMS, SHARD_2, compare, present, sites, start, unpacked};
 use anyhow::{Result, ensure};
 use holdfast_metadata_server::backup::{Reader, Row};
 use holdfast_tests::command::{holdfast, quote, shell};
@@ -22,7 +22,8 @@ fn replay(site: &mut Site) -> Result<()> {
         let deleted = shell(&format!("{tables} -print -exec rm -r {{}} +"), LIMIT)?;
         assert_eq!(deleted.lines().count(), 2, "the tables of {server}: {deleted}");
     }
-    site.start(&present(site, &[&SERVERS[..], &SHARD_2[..]].concat()), &holdfast()?)?;
+    let servers = present(site, &[&SERVERS[..], &SHARD_2[..]].concat());
+    start(site, &servers)?;
     compare(site, "after the replay")?;
     for server in &SERVERS[..2] {
         let installed = metrics::value(&site.metrics(server)?, "holdfast_metadata_snapshots_installed_total")?;

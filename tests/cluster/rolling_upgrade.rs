@@ -1,5 +1,5 @@
-//! `cargo xtask upgrade-test`: rolling upgrades from earlier releases while PostgreSQL runs. `cargo xtask test`
-//! includes them only with `--long`.
+//! `cargo xtask upgrade-test`: a rolling upgrade from the previous release while PostgreSQL runs. `cargo xtask test`
+//! includes it only with `--long`.
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::command::{holdfast, must, quote, shell};
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// No transaction and no `df` may take longer.
 const STALL_MAX: Duration = Duration::from_secs(1);
 
-/// An earlier release.
+/// The previous release.
 struct Release {
     commit: &'static str,
     /// Its highest protocol level.
@@ -24,10 +24,8 @@ struct Release {
     program: PathBuf,
 }
 
-/// A release of `compat/releases.txt`, by default the previous one.
-fn release(version: Option<&str>) -> Result<Release> {
-    let wanted = releases::all().into_iter().rfind(|release| version.is_none_or(|version| version == release.version));
-    let wanted = wanted.context("no such release")?;
+fn release() -> Result<Release> {
+    let wanted = releases::previous();
     Ok(Release { commit: wanted.commit, level: Level(wanted.level), program: wanted.program()? })
 }
 
@@ -115,8 +113,8 @@ fn upgrade(site: &mut Site, old: &Release, done: &mut dyn FnMut(&str) -> Result<
     Ok(())
 }
 
-fn upgrade_under_load(site: &mut Site, version: Option<&str>) -> Result<()> {
-    let (old, program, local) = (release(version)?, site.folder().join("holdfast"), tempfile::tempdir()?);
+fn upgrade_under_load(site: &mut Site) -> Result<()> {
+    let (old, program, local) = (release()?, site.folder().join("holdfast"), tempfile::tempdir()?);
     site.init(&old.program)?;
     site.start(&SERVERS, &old.program)?;
     install(&std::fs::read(&old.program)?, &program)?;
@@ -158,52 +156,6 @@ fn an_upgrade_under_load_causes_no_error_or_stall() {
     let programs = [&PROGRAMS[..], &["ip", "nsenter", "df"]].concat();
     if can_mount("an_upgrade_under_load_causes_no_error_or_stall", &programs) {
         let mut site = Site::new().expect("a site");
-        upgrade_under_load(&mut site, None).expect("upgraded");
+        upgrade_under_load(&mut site).expect("upgraded");
     }
-}
-
-#[test]
-fn an_upgrade_from_release_0_3_causes_no_error_or_stall() {
-    let programs = [&PROGRAMS[..], &["ip", "nsenter", "df"]].concat();
-    if can_mount("an_upgrade_from_release_0_3_causes_no_error_or_stall", &programs) {
-        let mut site = Site::new().expect("a site");
-        upgrade_under_load(&mut site, Some("0.3.0")).expect("upgraded");
-    }
-}
-
-#[test]
-fn an_upgrade_from_release_0_2_causes_no_error_or_stall() {
-    let programs = [&PROGRAMS[..], &["ip", "nsenter", "df"]].concat();
-    if can_mount("an_upgrade_from_release_0_2_causes_no_error_or_stall", &programs) {
-        let mut site = Site::new().expect("a site");
-        upgrade_under_load(&mut site, Some("0.2.0")).expect("upgraded");
-    }
-}
-
-/// That release knows only the servers of shard 1, and follows no referral.
-#[test]
-fn release_0_2_mounts_after_another_shard_has_led_the_cluster() -> Result<()> {
-    if !can_mount("release_0_2_mounts_after_another_shard_has_led_the_cluster", &["ip", "nsenter"]) {
-        return Ok(());
-    }
-    let (mut site, old, new) = (Site::new()?, release(Some("0.2.0"))?, holdfast()?);
-    site.init(&new)?;
-    site.start(&SERVERS, &new)?;
-    let file = site.cluster().join("cluster.toml");
-    let with_founders = std::fs::read(&file)?;
-    for (id, shard) in (4..).zip(["2", "2", "3", "3"]) {
-        site.admin(&["metadata", "add", &id.to_string(), &format!("127.0.0.1:410{id}"), "--shard", shard])?;
-        site.start(&[&format!("metadata-{id}")], &new)?;
-    }
-    let founders = ["metadata-1", "metadata-2", "metadata-3"];
-    founders.into_iter().try_for_each(|name| site.process(name)?.kill())?;
-    site.admin(&["volume", "create", "meanwhile"])?;
-    site.start(&founders, &new)?;
-    std::fs::write(file, with_founders)?;
-    let at = site.mount("mount", &old.program, "main", "noatime")?;
-    std::fs::write(at.join("file"), "written")?;
-    site.stop("mount")?;
-    let at = site.mount("mount", &new, "main", "noatime")?;
-    assert_eq!(std::fs::read_to_string(at.join("file"))?, "written");
-    site.stop("mount")
 }

@@ -95,7 +95,11 @@ fn responses() -> Vec<(&'static str, Response)> {
         status: status.expect("a sample"),
         level: Level(6),
         metadata_builds: [(ServerId(7), build())].into(),
-        storage_builds: [(NodeId(8), Build::RELEASE_0_1)].into(),
+        storage_builds: [(
+            NodeId(8),
+            Build { version: Version { major: 0, minor: 1, patch: 0 }, highest: Level::V1, ..Build::RELEASE_0_5 },
+        )]
+        .into(),
         extensions: extensions(),
     };
     let now = Timestamp { seconds: 8, nanos: 9 };

@@ -22,7 +22,7 @@ use holdfast_wire::replay::{Regain, Regained};
 #[test]
 fn messages_of_level_3_keep_their_encoding() {
     let mut fixtures = Fixtures::load("0.3.0");
-    fixtures.check("envelope.raise-level-3", &crate::samples::envelope(Request::RaiseLevel { to: Level::V3 }));
+    fixtures.check("envelope.raise-level-3", &crate::samples::envelope(Request::RaiseLevel { to: Level(3) }));
     guards(&mut fixtures);
     conditional_removals(&mut fixtures);
     growth(&mut fixtures);

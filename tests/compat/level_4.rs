@@ -54,7 +54,7 @@ fn roster() -> Roster {
 #[test]
 fn messages_of_level_4_keep_their_encoding() {
     let mut fixtures = Fixtures::load("0.4.0");
-    fixtures.check("envelope.raise-level-4", &samples::envelope(Request::RaiseLevel { to: Level::V4 }));
+    fixtures.check("envelope.raise-level-4", &samples::envelope(Request::RaiseLevel { to: Level(4) }));
     let version = LogIndex(16);
     for (name, request) in [
         ("begin", HostRequest::Begin),

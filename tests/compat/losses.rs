@@ -7,13 +7,11 @@ use holdfast_types::{
 };
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::branches::Breaks;
-use holdfast_wire::build::Build;
 use holdfast_wire::chunk::ChunkOp;
-use holdfast_wire::compat::result_for;
 use holdfast_wire::group::{GroupChange, KeyRange};
 use holdfast_wire::loss::{IntactVersion, KeptReplicas, LossRequest, Marks};
-use holdfast_wire::map::{ClusterMap, MapUpdate};
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::map::ClusterMap;
+use holdfast_wire::metadata::Request;
 
 fn unmarked_map() -> ClusterMap {
     ClusterMap { unmarked: [(ShardId(2), GroupId(5))].into(), ..ClusterMap::default() }
@@ -70,17 +68,4 @@ fn messages_about_salvage_keep_their_encoding() {
     ];
     fixtures.check("admin.answers", &answers);
     fixtures.finish();
-}
-
-#[test]
-fn earlier_releases_get_a_map_without_the_unmarked_groups_and_the_breaks() {
-    let answer = |map: ClusterMap| Ok(Response::Map(MapUpdate::Full(map.into())));
-    for release in [Build::RELEASE_0_1, Build::RELEASE_0_2, Build::RELEASE_0_3] {
-        for map in [unmarked_map(), map_with_breaks()] {
-            assert_eq!(result_for(&release, &answer(map)), Some(answer(ClusterMap::default())));
-        }
-    }
-    for build in [Build::RELEASE_0_4, Build::THIS] {
-        assert_eq!(result_for(&build, &answer(unmarked_map())), None);
-    }
 }

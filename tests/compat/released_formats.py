@@ -304,6 +304,9 @@ def check_hosts(program: str, archive: Path, scratch: Path) -> None:
     must_migrate = (folder / "1/host/roster.json").exists()
     hosts = Hosts(program, folder)
     hosts.start_services()
+    # A cluster below the lowest feature level serves only after the operator's word.
+    if archive.parent.name in ("0.3.0", "0.4.0"):
+        retry(program, "admin", "upgrade", "finalize", "--yes")
     retry(program, "admin", "status")
     hosts.join(2)
     hosts.join(3)

@@ -72,6 +72,6 @@ fn released_enums_gain_variants_only_at_a_later_level() {
 #[test]
 fn a_variant_counts_from_its_level() {
     let source = "\n#[derive(Deserialize)]\nenum E {\n    A,\n    // ---- protocol level 4, shard 0 ----\n    B,\n}\n";
-    assert_eq!(counts(source, Level::V3), ["E 1"]);
-    assert_eq!(counts(source, Level::V4), ["E 2"]);
+    assert_eq!(counts(source, Level(3)), ["E 1"]);
+    assert_eq!(counts(source, Level(4)), ["E 2"]);
 }

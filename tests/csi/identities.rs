@@ -1,14 +1,12 @@
 //! The chart's controller and node plugins on a cluster of release 0.1.0, through the end of its upgrade: each node gets
 //! its own credential while its pods keep their files open. `api_server.py` stands in for Kubernetes.
 
-use crate::orchestrator::{MIB, OnNode, code, create, delete, gone, made, unpublish};
-use crate::snapshots::{copy, deletion, restore, snapshot, taken};
+use crate::orchestrator::{OnNode, code, gone, made, unpublish};
+use crate::snapshots::{deletion, restore, taken};
 use crate::world::{Driver, LIMIT};
 use anyhow::{Result, ensure};
 use holdfast_csi_driver::proto::volume_capability::access_mode::Mode;
-use holdfast_csi_driver::proto::{
-    CreateVolumeRequest, ListSnapshotsRequest, NodeGetInfoRequest, NodePublishVolumeRequest,
-};
+use holdfast_csi_driver::proto::{NodeGetInfoRequest, NodePublishVolumeRequest};
 use holdfast_tests::chart::{can_render, objects};
 use holdfast_tests::command::{holdfast, must, quote, repository};
 use holdfast_tests::process::field;
@@ -42,7 +40,9 @@ impl Release {
         let (folder, archive) =
             (site.folder().to_owned(), repository().join("tests/compat/fixtures/0.1.0/clean.tar.xz"));
         must(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&folder), LIMIT)?;
-        site.start(&SERVERS, &holdfast()?)?;
+        site.launch(&SERVERS, &holdfast()?)?;
+        until("a cluster that serves", LIMIT, || site.admin(&["upgrade", "finalize", "--yes"]))?;
+        site.wait_healthy()?;
         // The registry of nodes as the releases up to 0.2.0 made it, with no room.
         until("a volume", LIMIT, || site.admin(&["volume", "create", REGISTRY, "--bytes=4KiB", "--inodes=1"]))?;
         let mounted = format!("findmnt -rno TARGET | grep -F {} | tac", quote(&folder));
@@ -160,8 +160,7 @@ async fn nodes_get_their_own_credentials_while_their_pods_run() -> Result<()> {
     a.node.node_publish_volume(inline(&scratch)).await?;
     a_node_and_its_mounts_know_their_zone(&mut release, &claim).await?;
     let mut files = [File::create(claim.target.join("file"))?, File::create(scratch.target.join("file"))?];
-    assert!(release.shares_keys(), "nothing else works before the upgrade is finalized");
-    snapshots_wait_for_the_upgrade(&mut a).await?;
+    assert!(release.shares_keys(), "nothing else works before the servers have the signing key");
 
     until("finalizing", LIMIT, || release.site.admin(&["upgrade", "finalize", "--yes"]))?;
     until("the signing key", LIMIT, || release.site.admin(&["ca", "import"]))?;
@@ -216,21 +215,6 @@ async fn a_node_and_its_mounts_know_their_zone(release: &mut Release, claim: &On
     let worker =
         processes.find(|process| has(process, "cmdline", &text(&claim.staging)) && has(process, "cmdline", "--worker"));
     assert!(has(&worker.expect("the mount's worker"), "environ", "HOLDFAST_ZONE=zone-a"));
-    Ok(())
-}
-
-async fn snapshots_wait_for_the_upgrade(a: &mut Driver) -> Result<()> {
-    let parameters = [("snapshotSchedule".to_owned(), "daily=7".to_owned())].into();
-    for refused in [
-        a.controller.create_snapshot(snapshot("old", "s")).await.map(drop),
-        a.controller.create_volume(copy("new", "old")).await.map(drop),
-        a.controller.create_volume(CreateVolumeRequest { parameters, ..create("new", MIB) }).await.map(drop),
-    ] {
-        let refused = refused.expect_err("refused");
-        assert!(refused.code() == Code::FailedPrecondition && refused.message().contains("finalize"), "{refused}");
-    }
-    assert!(a.controller.list_snapshots(ListSnapshotsRequest::default()).await?.into_inner().entries.is_empty());
-    a.controller.delete_volume(delete("new")).await?;
     Ok(())
 }
 

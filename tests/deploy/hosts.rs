@@ -463,45 +463,37 @@ fn all_hosts_get_new_addresses_without_a_quorum_and_a_minority_does_not_serve() 
 }
 
 #[test]
-fn an_earlier_releases_first_host_is_replaced_before_the_upgrade_is_finalized() -> Result<()> {
-    // `holdfast host` came with level 3.
-    for release in releases::all().into_iter().filter(|release| release.level >= 3) {
-        let [mut first, mut second, mut third, mut fourth, ..] = hosts::<10>()?;
-        for host in [&mut first, &mut second, &mut third] {
-            host.program = release.program()?;
-        }
-        three([&mut first, &mut second, &mut third])?;
-        for host in [&mut first, &mut second, &mut third] {
-            host.switch_off()?;
-            host.program = holdfast()?;
-            host.switch_on()?;
-            host.is_degraded_by(&[])?;
-        }
-        first.switch_off()?;
-        second.has_running_nodes(2)?;
-        let removed = second.must(&["remove", &first.address])?;
-        // It returns with its own list of hosts, if its release kept one.
-        first.switch_on()?;
-        second.has_running_nodes(3)?;
-        until("one list of hosts", LIMIT, || {
-            ensure!(!first.directory.join("host/roster.json").exists(), "the removed host has its own");
-            Ok(())
-        })?;
-        fourth.start(&fourth.join(removed.stdout.lines().last().context("no join command")?)?)?;
-        third.has_voters(3)?;
-        third.is_degraded_by(&[])?;
-        third.shows(&format!("feature level {}: the upgrade is not finalized", release.level))?;
-        until("the removal to end", LIMIT, || {
-            ensure!(third.admin(&["upgrade", "finalize", "--yes"])?.success);
-            Ok(())
-        })?;
-        until("the cluster to list the hosts", LIMIT, || {
-            let listed = third.must(&["list"])?.stdout;
-            ensure!(listed.matches("voter (server").count() == 3, "{listed}");
-            Ok(())
-        })?;
+fn the_first_host_is_replaced_before_the_upgrade_is_finalized() -> Result<()> {
+    let release = releases::previous();
+    let [mut first, mut second, mut third, mut fourth, ..] = hosts::<10>()?;
+    for host in [&mut first, &mut second, &mut third] {
+        host.program = release.program()?;
     }
-    Ok(())
+    three([&mut first, &mut second, &mut third])?;
+    for host in [&mut first, &mut second, &mut third] {
+        host.switch_off()?;
+        host.program = holdfast()?;
+        host.switch_on()?;
+        host.is_degraded_by(&[])?;
+    }
+    first.switch_off()?;
+    second.has_running_nodes(2)?;
+    let removed = second.must(&["remove", &first.address])?;
+    first.switch_on()?;
+    second.has_running_nodes(3)?;
+    fourth.start(&fourth.join(removed.stdout.lines().last().context("no join command")?)?)?;
+    third.has_voters(3)?;
+    third.is_degraded_by(&[])?;
+    third.shows(&format!("feature level {}: the upgrade is not finalized", release.level))?;
+    until("the removal to end", LIMIT, || {
+        ensure!(third.admin(&["upgrade", "finalize", "--yes"])?.success);
+        Ok(())
+    })?;
+    until("the cluster to list the hosts", LIMIT, || {
+        let listed = third.must(&["list"])?.stdout;
+        ensure!(listed.matches("voter (server").count() == 3, "{listed}");
+        Ok(())
+    })
 }
 
 #[test]

@@ -18,7 +18,7 @@
 //! | `--pauses` | runs small applications while their hosts pause or are cut off |
 //! | `--successors` | lets another host take over the files of a host that pauses or is cut off |
 //! | `--crashes` | has another host check the files of a host that crashes, pauses or is cut off |
-//! | `--upgrade` | starts with an earlier release, and upgrades it during the faults |
+//! | `--upgrade` | starts with the previous release, and upgrades it during the faults |
 //! | `--snapshots` | takes snapshots |
 //! | `--browsers` | deletes snapshots while browsers read them |
 //! | `--losses` | lets all replicas of some blocks rot |

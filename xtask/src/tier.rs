@@ -18,7 +18,7 @@ const ONLY_LONG: &[&str] = &[
     // They build an earlier release, which takes as long as the whole first tier.
     "rolling_upgrade::",
     "snapshot_groups::a_group_is_one_instant_beside_a_mount_of_the_previous_release",
-    "hosts::an_earlier_releases_first_host_is_replaced_before_the_upgrade_is_finalized",
+    "hosts::the_first_host_is_replaced_before_the_upgrade_is_finalized",
     "encryption::the_previous_release_never_takes_an_encrypted_directory_for_blank",
     // It waits out several timeouts.
     "host_operator::a_conversion_survives_mishaps",

@@ -4,11 +4,10 @@ use crate::common::PROBE_TIMEOUT;
 use crate::output::Output;
 use crate::remedies;
 use anyhow::{Result, bail, ensure};
-use holdfast_client::{Cluster, ClusterFile, Member};
+use holdfast_client::{Cluster, ClusterFile};
 use holdfast_types::ServerId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::Holder;
-use holdfast_wire::level::Feature;
 use serde_json::json;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -21,11 +20,6 @@ const POLL: Duration = Duration::from_millis(100);
 async fn waiting(cluster: &Cluster, servers: impl Iterator<Item = ServerId>) -> Vec<String> {
     let mut reasons = Vec::new();
     for server in servers {
-        // Release 0.1 never waits, and would log the request as a warning.
-        let build = cluster.build_of(&Member::Metadata(server), PROBE_TIMEOUT).await;
-        if !build.is_some_and(|build| build.knows(Feature::ServerReports)) {
-            continue;
-        }
         let answer = cluster.ask_server(server, AdminRequest::Admission, PROBE_TIMEOUT).await;
         if let Some(AdminAnswer::Admission { waiting }) = answer {
             reasons.extend(waiting);

@@ -6,13 +6,14 @@
 //! ```
 
 use crate::clock::{date, now};
+use crate::common::ask_upgrade;
 use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT};
 use crate::copy::control;
 use crate::destination::{Destination, may_name_target};
 use crate::held_tables::HeldTables;
 use crate::output::Output;
 use crate::progress::Progress;
-use crate::{compat, targets};
+use crate::targets;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use holdfast_args::{MetadataCommand, RepositoryArguments};
 use holdfast_backup::{Extract, Live};
@@ -128,7 +129,7 @@ async fn take(
             cluster: file.cluster,
             created,
             release: env!("CARGO_PKG_VERSION").into(),
-            rows_format: format::of_level(compat::level_of(cluster, server, LEADER_TIMEOUT).await?),
+            rows_format: format::of_level(ask_upgrade(cluster, server, LEADER_TIMEOUT).await?.level),
             server,
             confirmed: unconfirmed.is_none(),
             at,

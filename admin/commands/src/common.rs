@@ -1,15 +1,14 @@
 //! What the admin subcommands share: timeouts, queries to the leader, and table output.
 
-use crate::compat;
 use crate::output::write_line;
 use anyhow::{Result, bail};
 use holdfast_client::{Cluster, Member, RequestError};
-use holdfast_types::{ShardId, escape};
+use holdfast_types::{ServerId, ShardId, escape};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus};
-use holdfast_wire::level::Feature;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Request, Response};
-use holdfast_wire::upgrade::ClusterStatusV2;
+use holdfast_wire::shards::HeldShard;
+use holdfast_wire::upgrade::{ClusterStatusV2, ServerUpgrade};
 use holdfast_wire::volume::{VolumeFacts, VolumeRecord};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -29,16 +28,26 @@ pub(crate) async fn ask_status(cluster: &Cluster) -> Result<ClusterStatus> {
     }
 }
 
-/// Fetches the cluster status with builds and extensions from the leader, whichever release the leader runs.
+/// Fetches the cluster status with builds and extensions from the leader.
 pub async fn ask_status_v2(cluster: &Cluster) -> Result<ClusterStatusV2, RequestError> {
-    let response = match cluster.request(ShardId::CLUSTER, Request::StatusV2, LEADER_TIMEOUT).await {
-        Err(RequestError::Unsupported { .. }) => compat::request_status(cluster, LEADER_TIMEOUT).await?,
-        response => response?,
-    };
-    match response {
+    match cluster.request(ShardId::CLUSTER, Request::StatusV2, LEADER_TIMEOUT).await? {
         Response::StatusV2(status) => Ok(*status),
         other => Err(RequestError::Malformed(format!("the leader sent an unexpected response: {other:?}"))),
     }
+}
+
+/// What one metadata server knows about an upgrade. Its level is at least that of any snapshot that it already holds.
+pub(crate) async fn ask_upgrade(cluster: &Cluster, server: ServerId, timeout: Duration) -> Result<ServerUpgrade> {
+    match cluster.ask_server(server, AdminRequest::UpgradeStatus, timeout).await {
+        Some(AdminAnswer::Upgrade(upgrade)) => Ok(upgrade),
+        Some(_) | None => bail!("metadata server {} did not report its feature level; try again", server.0),
+    }
+}
+
+/// The shard of volumes that a server holds, or `None` if it does not answer.
+pub(crate) async fn shard_of(cluster: &Cluster, server: ServerId, timeout: Duration) -> Option<ShardId> {
+    let upgrade = ask_upgrade(cluster, server, timeout).await.ok()?;
+    Some(upgrade.extensions.get::<HeldShard>().ok()?.unwrap_or_default().0)
 }
 
 /// Fetches the current cluster map.
@@ -76,12 +85,10 @@ pub async fn labelled_volumes(cluster: &Cluster) -> Result<Vec<VolumeFacts>> {
     }
 }
 
-/// The answers of the metadata servers to a request that needs [`Feature::ServerReports`].
+/// The answers of the metadata servers  to one request.
 #[derive(Default)]
 pub(crate) struct Answers {
     pub answers: Vec<AdminAnswer>,
-    /// Whether a server runs release 0.1.0, which was not asked.
-    any_older: bool,
 }
 
 impl Answers {
@@ -90,7 +97,6 @@ impl Answers {
         match self.answers.first() {
             Some(AdminAnswer::Refused(reason)) => bail!("cannot list the {what}: {reason}"),
             Some(_) => Ok(self.answers),
-            None if self.any_older => bail!("metadata servers of release 0.1.0 keep no {what}; upgrade them first"),
             None => bail!("no metadata server answers; see `holdfast admin status`"),
         }
     }
@@ -107,21 +113,17 @@ pub(crate) async fn ask_all(
         let cluster = cluster.clone();
         let request = request.clone();
         asked.spawn(async move {
-            match cluster.build_of(&Member::Metadata(id), PROBE_TIMEOUT).await {
-                Some(build) if build.knows(Feature::ServerReports) => {
-                    (cluster.ask_server(id, request, SERVER_TIMEOUT).await, false)
-                }
-                build => (None, build.is_some()),
-            }
+            // An absent server must not cost the time of a slow answer.
+            cluster.build_of(&Member::Metadata(id), PROBE_TIMEOUT).await?;
+            cluster.ask_server(id, request, SERVER_TIMEOUT).await
         });
     }
     let mut all = Answers::default();
-    while let Some(Ok((answer, is_older))) = asked.join_next().await {
+    while let Some(Ok(answer)) = asked.join_next().await {
         if answer.as_ref().is_some_and(&is_final) {
-            return Answers { answers: answer.into_iter().collect(), any_older: false };
+            return Answers { answers: answer.into_iter().collect() };
         }
         all.answers.extend(answer);
-        all.any_older |= is_older;
     }
     all
 }

@@ -59,12 +59,11 @@ async fn ask(cluster: &Cluster, request: Request) -> Result<Response, RequestErr
     cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await
 }
 
-/// A page of deleted volumes. A leader of release 0.1.0 keeps none.
+/// A page of deleted volumes.
 async fn page(cluster: &Cluster, after: VolumeId) -> Result<DeletedPage> {
     match ask(cluster, Request::ListDeleted { after }).await {
         Ok(Response::Deleted(page)) => Ok(page),
         Ok(other) => unexpected_response(&other),
-        Err(RequestError::Unsupported { .. }) => Ok(DeletedPage { retention_seconds: 0, volumes: Vec::new() }),
         Err(error) => Err(error.into()),
     }
 }

@@ -7,7 +7,7 @@
 //! * A new repository has a key if the cluster is encrypted, or its target or its place had one. Only `--plain` waives that.
 //! * The cluster remembers a repository before the first backup goes into it.
 
-use crate::common::{LEADER_TIMEOUT, ask_map, ask_status_v2};
+use crate::common::{LEADER_TIMEOUT, ask_status_v2};
 use crate::targets::{self, Defined, on_own_thread};
 use anyhow::{Context, Result, ensure};
 use holdfast_args::RepositoryArguments;
@@ -15,7 +15,6 @@ use holdfast_backup::{Error, Options, Repository, directory_of, holds_repository
 use holdfast_client::{Cluster, Schedules};
 use holdfast_setup::directories::{members, recorded};
 use holdfast_wire::admin::ServerPlace;
-use holdfast_wire::level::Feature;
 use holdfast_wire::repositories::{PlaceId, PlaceMemory, RepositoryUse, Secrecy, Terms};
 use holdfast_wire::scheduler::Target;
 use std::path::Path;
@@ -254,8 +253,7 @@ pub(crate) async fn is_encrypted(cluster: &Cluster) -> Result<bool> {
         cluster.learn(&status.metadata.iter().map(|server| (server.id, server.address.clone())).collect());
         let voters = status.metadata.iter().filter(|server| server.place == ServerPlace::Voter).map(|server| server.id);
         let reports = recorded(cluster, voters).await;
-        // Below that level, the servers may be too old to report.
-        if !reports.is_empty() || !ask_map(cluster).await?.level().has(Feature::DiskKeys) {
+        if !reports.is_empty() {
             let members = members(&status);
             return Ok(reports.values().any(|report| report.wants_encryption && members.contains_key(&report.server)));
         }

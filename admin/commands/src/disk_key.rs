@@ -20,7 +20,6 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::encryption::{Directories, Directory, DiskKeyRequest, Fingerprint, KeyAction, Protection};
 use holdfast_wire::health::Finding;
-use holdfast_wire::level::Feature;
 use holdfast_wire::upgrade::ClusterStatusV2;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -187,8 +186,6 @@ impl Survey {
             // An absent server must not cost the time of a slow key command.
             let answer = match (cluster.build_of(&member, PROBE_TIMEOUT).await, member) {
                 (None, _) => None,
-                // It has no keys. The feature level does not matter, because a lost key cannot wait for an upgrade.
-                (Some(build), _) if !build.knows(Feature::DiskKeys) => Some(AdminAnswer::Directories(Vec::new())),
                 (Some(_), Member::Metadata(id)) => cluster.ask_server(id, request, ACTION_TIMEOUT).await,
                 (Some(_), Member::Storage(id, _)) => cluster.ask_storage(id, &address, request, ACTION_TIMEOUT).await,
             };

@@ -6,8 +6,8 @@
 //! ```
 //! The backup takes the newest snapshot of shard 0. So that has every session and volume that another shard refers to.
 
+use crate::common::shard_of;
 use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT, ask_status, unexpected_response};
-use crate::compat;
 use crate::progress::Progress;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -254,7 +254,7 @@ async fn voters(cluster: &Cluster) -> Result<Sources> {
 
 /// `chosen` for its own shard, and for each other shard the servers that answer, those that have applied most first.
 async fn furthest_servers(cluster: &Cluster, chosen: ServerId) -> Result<Sources> {
-    let own = compat::shard_of(cluster, chosen, SERVER_TIMEOUT).await;
+    let own = shard_of(cluster, chosen, SERVER_TIMEOUT).await;
     let own = own.with_context(|| format!("no backup was taken: metadata server {}: it does not answer", chosen.0))?;
     let mut sources: Sources = [(ShardId::VOLUMES, Vec::new()), (own, vec![chosen])].into();
     let mut running = probe(cluster, cluster.servers()).await;
@@ -262,7 +262,7 @@ async fn furthest_servers(cluster: &Cluster, chosen: ServerId) -> Result<Sources
     running.retain(|server| server.shards.get(1).is_some_and(|shard| shard.applied > LogIndex(0)));
     running.sort_by_key(|server| Reverse(server.shards.get(1).map(|shard| shard.applied)));
     for server in running {
-        if let Some(shard) = compat::shard_of(cluster, server.id, PROBE_TIMEOUT).await.filter(|shard| *shard != own) {
+        if let Some(shard) = shard_of(cluster, server.id, PROBE_TIMEOUT).await.filter(|shard| *shard != own) {
             sources.entry(shard).or_default().push(server.id);
         }
     }

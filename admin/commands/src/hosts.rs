@@ -8,7 +8,6 @@ use holdfast_setup::layout;
 use holdfast_types::{escape, readable};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace};
 use holdfast_wire::hosts::{HostStatus, Stage};
-use holdfast_wire::level::Feature;
 use serde::Serialize;
 use std::path::Path;
 use std::process::ExitCode;
@@ -51,7 +50,6 @@ pub async fn list(directory: &Path, json: bool) -> Result<ExitCode> {
     let mut file = ClusterFile::load(&path)?;
     layout::prefer_admin_certificate(&mut file);
     let status = ask_status_v2(&Cluster::connect(&file)?).await?;
-    status.level.require(Feature::Hosts)?;
     let hosts = status.hosts().hosts;
     let reports: Vec<HostReport<'_>> = hosts.iter().map(|one| HostReport::new(one, &status.status)).collect();
     if json {

@@ -10,7 +10,6 @@ mod browsing;
 pub mod ca;
 pub mod clock;
 pub mod common;
-mod compat;
 pub mod confirm;
 mod copy;
 pub mod credential;

@@ -17,7 +17,6 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest, DamagedChunk, InodeFacts, 
 use holdfast_wire::deletion::DeletedVolume;
 use holdfast_wire::family::{Family, Readers};
 use holdfast_wire::health::{Finding, volume_subject};
-use holdfast_wire::level::Feature;
 use holdfast_wire::map::{ClusterMap, View};
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::snapshot::split_name;
@@ -181,9 +180,6 @@ fn deleted_name(id: VolumeId) -> String {
 
 /// Finds the files with lost blocks. Lists the blocks, and then searches for paths, each for as long as `patience` allows.
 pub async fn find(cluster: &Cluster, map: &ClusterMap, patience: Duration) -> Result<Found> {
-    if !map.level().has(Feature::LostBlocks) {
-        return Ok(Found { files: Vec::new(), omission: None, has_damage: false });
-    }
     let timeout = patience.min(SERVER_TIMEOUT);
     let damaged = damaged_chunks(cluster, map, timeout).await;
     let mut by_member = ByMember::new();
@@ -215,7 +211,7 @@ pub(crate) struct GivenUpPages<'a> {
 impl<'a> GivenUpPages<'a> {
     /// The pages cover at least these groups.
     pub fn new(map: &'a ClusterMap, groups: impl Iterator<Item = GroupId>) -> Self {
-        let views = groups.filter(|_| map.level().has(Feature::GivenUpBlocks)).filter_map(|group| map.view(group));
+        let views = groups.filter_map(|group| map.view(group));
         Self { map, nodes: views.map(|view| (view.primary.node, None)).collect() }
     }
 

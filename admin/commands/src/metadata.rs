@@ -13,7 +13,6 @@ use holdfast_setup::{layout, signing};
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord};
 use holdfast_wire::authority::Holder;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Request};
 use holdfast_wire::shards::{NewServer, ShardList};
 use serde_json::json;
@@ -91,7 +90,7 @@ pub async fn run(
 
 /// Starts to remove a server, or its whole shard if that has no volumes and cannot go on. Returns whether it is the latter.
 async fn begin_removal(cluster: &Cluster, server: ServerId, shard: ShardId) -> Result<bool> {
-    if shard != ShardId::VOLUMES && ask_status_v2(cluster).await?.level.has(Feature::AbandonedShards) {
+    if shard != ShardId::VOLUMES {
         match cluster.request(ShardId::CLUSTER, Request::AbandonShard { server }, LEADER_TIMEOUT).await {
             Ok(_) => return Ok(true),
             Err(RequestError::Refused(MetadataError::Invalid { .. })) => {}
@@ -205,7 +204,6 @@ async fn is_founder(cluster: &Cluster, directory: &Path, server: ServerId, shard
         return Ok(false);
     }
     let status = ask_status_v2(cluster).await?;
-    status.level.require(Feature::Shards)?;
     let shards: ShardList = status.extensions.get()?.unwrap_or_default();
     let Some(known) = shards.0.iter().find(|known| known.id == shard) else { return Ok(true) };
     if known.servers == [server] {

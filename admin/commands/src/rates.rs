@@ -1,12 +1,11 @@
 //! The rate limits of volumes, which their labels hold.
 
-use crate::common::{LEADER_TIMEOUT, labelled_volumes};
+use crate::common::labelled_volumes;
 use crate::schedule::{describe, relabel};
 use anyhow::Result;
-use holdfast_client::{Cluster, feature_level};
+use holdfast_client::Cluster;
 use holdfast_types::VolumeId;
 use holdfast_volume::{RateChange, Rates, Resource};
-use holdfast_wire::level::Feature;
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
@@ -35,21 +34,12 @@ pub async fn of_volumes(cluster: &Cluster, name: Option<&str>) -> BTreeMap<Volum
     volumes.iter().flatten().map(|facts| (facts.record.id, Rates::of(&facts.labels).unwrap_or_default())).collect()
 }
 
-/// Returns `before` with the given limits replaced. Refuses limits that the cluster would store but not enforce.
-pub async fn after(cluster: &Cluster, before: Rates, given: &RateChange) -> Result<Rates> {
-    let after = given.after(before);
-    if after != before && after.limits_any() {
-        feature_level(cluster, LEADER_TIMEOUT).await?.require(Feature::RateLimits)?;
-    }
-    Ok(after)
-}
-
 /// Replaces those rate limits of a volume that are given, and returns all.
 pub async fn change(cluster: &Cluster, name: &str, given: &RateChange) -> Result<Rates> {
     let mut facts = describe(cluster, name).await?;
     loop {
         let before = Rates::of(&facts.labels).unwrap_or_default();
-        let after = after(cluster, before, given).await?;
+        let after = given.after(before);
         if after == before {
             return Ok(after);
         }

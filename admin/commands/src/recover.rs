@@ -7,7 +7,6 @@ use holdfast_client::Cluster;
 use holdfast_metadata_server::health;
 use holdfast_types::ShardId;
 use holdfast_wire::evidence::{BlockedGroups, DiskFaults, Risk};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use serde_json::json;
 use std::time::Duration;
@@ -39,11 +38,8 @@ pub async fn run(cluster: &Cluster, risk: Risk, output: Output) -> Result<()> {
     }
     let line = |BlockedGroups { risk, groups, .. }: &BlockedGroups| match risk {
         Risk::Unconfirmed => format!("{groups} groups restart with the members that are reachable"),
-        Risk::DataLoss if status.level.has(Feature::GivenUpBlocks) => format!(
-            "{groups} groups restart from their newest reachable copy. What that lacks reads as EIO; `holdfast admin fsck` lists the files"
-        ),
         Risk::DataLoss => format!(
-            "{groups} groups restart from their newest reachable copy. What that lacks reads as zeros; `holdfast admin fsck` lists the files whose last chunk is lost"
+            "{groups} groups restart from their newest reachable copy. What that lacks reads as EIO; `holdfast admin fsck` lists the files"
         ),
     };
     let mut lines: Vec<String> = accepted.iter().copied().map(line).collect();

@@ -1,7 +1,7 @@
 //! `holdfast admin sessions` and `holdfast admin fence`: lists the mounts of volumes, and ends their sessions.
 
 use crate::clock::now;
-use crate::common::{LEADER_TIMEOUT, ask_map, ask_status_v2, print_table, unexpected_response};
+use crate::common::{LEADER_TIMEOUT, ask_status_v2, print_table, unexpected_response};
 use crate::confirm::Prompt;
 use crate::names;
 use crate::output::Output;
@@ -13,7 +13,6 @@ use holdfast_client::Cluster;
 use holdfast_types::{SessionId, ShardId, Timestamp, VolumeId};
 use holdfast_wire::admin::{SessionState, SessionStatus};
 use holdfast_wire::hosts::{HostList, HostStatus};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::resume::Resumable;
 use holdfast_wire::upgrade::{ClusterStatusV2, MountBuild, TakeoverFailure};
@@ -144,9 +143,6 @@ fn selects(which: &SessionFilter, volume: Option<&String>, host: &str, instance:
 
 /// The sessions that were ended for silence, and whose mounts may still resume.
 async fn resumable(cluster: &Cluster, shards: &[ShardId]) -> Result<Vec<Resumable>> {
-    if !ask_map(cluster).await?.level().has(Feature::Resume) {
-        return Ok(Vec::new());
-    }
     let mut all = Vec::new();
     for shard in shards {
         match cluster.request(*shard, Request::ListResumable, FENCE_TIMEOUT).await? {

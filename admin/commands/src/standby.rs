@@ -16,7 +16,6 @@ use holdfast_config::Span;
 use holdfast_metadata_server::health::Code;
 use holdfast_types::{ShardId, escape, readable};
 use holdfast_wire::health::Health;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response, create_volume};
 use holdfast_wire::rival::{FORK_LABEL, NEWER_LABEL, Rival};
 use holdfast_wire::scheduler::StandbyStatus;
@@ -168,7 +167,6 @@ async fn create(cluster: &Cluster, new: &NewStandby, prompt: Prompt, output: Out
     let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
     let name = &new.name;
     settings(new, None)?;
-    ask_map(cluster).await?.level().require(Feature::Standbys)?;
     target_definition::require(cluster, &new.from, Need::Reading).await?;
     let is_new = !new.replace && create_empty(cluster, new).await?;
     // First, because a promotion after this makes the request fail.

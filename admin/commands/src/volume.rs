@@ -161,8 +161,8 @@ pub async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> 
     let open = new.open.after(open);
     let mut labels = Labels::new();
     schedule::after(cluster, Schedule::default(), &new.schedule).await?.write(&mut labels);
-    rates::after(cluster, Rates::default(), &new.rates.change()).await?.write(&mut labels);
-    browsing::set(cluster, &mut labels, new.browse_snapshots).await?;
+    new.rates.change().after(Rates::default()).write(&mut labels);
+    holdfast_wire::browsing::set(&mut labels, new.browse_snapshots);
     if let Some(origin) = origin {
         return Ok(Snapshots::of(cluster, LEADER_TIMEOUT)
             .clone_volume(origin.id, &new.name, limits, open, labels)

@@ -1,7 +1,7 @@
 //! `holdfast admin backup`: backups of volumes, in an S3 bucket or a directory.
 
 use crate::clock::date;
-use crate::common::{LEADER_TIMEOUT, ask_map, labelled_volumes, print_table, volumes};
+use crate::common::{LEADER_TIMEOUT, labelled_volumes, print_table, volumes};
 use crate::confirm::Prompt;
 use crate::copy::{control, print_extracted};
 use crate::destination::{Destination, Purpose, WHY_KEY};
@@ -18,7 +18,6 @@ use holdfast_backup::{
 use holdfast_client::{Cluster, ClusterFile, Schedules, Snapshots};
 use holdfast_types::{ClusterId, escape, readable};
 use holdfast_wire::branches::FIRST_BRANCH;
-use holdfast_wire::level::Feature;
 use holdfast_wire::repositories::{Secrecy, Terms};
 use holdfast_wire::rival::{FORK_LABEL, Rival};
 use holdfast_wire::snapshot::split_name;
@@ -321,7 +320,7 @@ async fn live(file: &ClusterFile, cluster: &Cluster) -> Result<Live> {
 /// snapshots that `text` would name.
 async fn names_to_restore(file: &ClusterFile, cluster: &Cluster, text: Option<&str>) -> Result<Live> {
     let mut names = live(file, cluster).await?;
-    if text.and_then(split_name).is_none() && ask_map(cluster).await?.level().has(Feature::Standbys) {
+    if text.and_then(split_name).is_none() {
         for status in Schedules::of(cluster, LEADER_TIMEOUT).standbys().await? {
             if let Some((cluster, id)) = status.point().filter(|_| !status.is_deleted).map(|point| point.source) {
                 names.insert(status.name, VolumeKey { cluster, id });

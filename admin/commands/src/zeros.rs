@@ -10,7 +10,6 @@ use crate::output::Output;
 use anyhow::{Result, ensure};
 use holdfast_client::Cluster;
 use holdfast_types::{ChunkKey, GroupRange, SetId, VolumeId, escape};
-use holdfast_wire::level::Feature;
 use holdfast_wire::loss::{ACCEPTED_MAX, LossRequest};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::volume::VolumeRecord;
@@ -27,7 +26,6 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Returns once the storage nodes list no given-up block that the volume or its snapshots read.
 pub async fn accept(cluster: &Cluster, volume: &VolumeRecord, output: Output) -> Result<()> {
     let map = ask_map(cluster).await?;
-    map.level().require(Feature::GivenUpBlocks)?;
     let kept = crate::salvage::kept(cluster, &map).await?;
     ensure!(
         kept.iter().all(|(group, _)| group.set() != SetId::of(volume.family())),

@@ -12,7 +12,6 @@ use holdfast_types::{
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, InodeVersions, WholeFile};
 use holdfast_wire::family::Readers;
 use holdfast_wire::group::KeyRange;
-use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Request, Response};
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,7 +59,6 @@ pub struct Scan {
 /// A group's view.
 struct Members {
     epoch: Epoch,
-    level: Level,
     /// The in-sync members.
     addresses: BTreeMap<MemberId, String>,
 }
@@ -92,7 +90,7 @@ impl Chunks {
             let open = range.map(|rest| listed.split_off(&rest.first.at(SnapshotNumber(0))));
             let page = std::mem::replace(&mut listed, open.unwrap_or_default());
             let inodes: BTreeSet<_> = page.keys().map(|chunk| (chunk.volume, chunk.inode)).collect();
-            let files = self.files(members.level, inodes.into_iter().collect()).await?;
+            let files = self.files(inodes.into_iter().collect()).await?;
             for (chunk, versions) in page {
                 scan.chunks += versions.len() as u64;
                 let held = versions.values().flat_map(BTreeMap::values).flatten();
@@ -119,7 +117,7 @@ impl Chunks {
             Ok((*member, address.to_owned()))
         };
         let addresses = view.in_sync.iter().map(at).collect::<Result<_, String>>()?;
-        Ok(Members { epoch: view.epoch, level: map.level(), addresses })
+        Ok(Members { epoch: view.epoch, addresses })
     }
 
     /// Adds each member's first versions in a range to `listed`, under their keys in layer 0. Returns the rest of the range.
@@ -168,16 +166,12 @@ impl Chunks {
         }
     }
 
-    async fn files(
-        &self,
-        level: Level,
-        wanted: Vec<(VolumeId, InodeId)>,
-    ) -> Result<BTreeMap<(VolumeId, InodeId), File>, String> {
+    async fn files(&self, wanted: Vec<(VolumeId, InodeId)>) -> Result<BTreeMap<(VolumeId, InodeId), File>, String> {
         let mut files = BTreeMap::new();
         for of_shard in wanted.chunk_by(|one, next| one.0.shard() == next.0.shard()) {
             let shard = of_shard[0].0.shard();
             if self.shards.contains(&shard) {
-                files.append(&mut self.files_in(shard, level, of_shard.to_vec()).await?);
+                files.append(&mut self.files_in(shard, of_shard.to_vec()).await?);
             } else {
                 // A restore has dropped the shard, so no inode has these chunks.
                 files.extend(of_shard.iter().map(|at| (*at, File::default())));
@@ -189,31 +183,18 @@ impl Chunks {
     async fn files_in(
         &self,
         shard: ShardId,
-        level: Level,
         wanted: Vec<(VolumeId, InodeId)>,
     ) -> Result<BTreeMap<(VolumeId, InodeId), File>, String> {
-        // Without snapshots there are no families, and the leader may be of release 0.1.0.
-        let inodes = wanted.clone();
-        let request = if level.has(Feature::Snapshots) {
-            Request::InspectVersions { inodes }
-        } else {
-            Request::InspectInodes { inodes }
-        };
+        let request = Request::InspectVersions { inodes: wanted.clone() };
         let InodeVersions { families, inodes } = match self.cluster.request(shard, request, LEADER_TIMEOUT).await {
             Ok(Response::InodeVersions(found)) => found,
-            Ok(Response::Inodes(found)) => InodeVersions {
-                families: Vec::new(),
-                inodes: found.into_iter().map(|facts| vec![(SnapshotNumber(0), facts)]).collect(),
-            },
             Ok(other) => return Err(format!("the leader sent an unexpected response: {other:?}")),
             Err(error) => return Err(explain(&error)),
         };
         let families: BTreeMap<_, _> =
             families.into_iter().map(|family| (family.id, Arc::new(Readers::new(family)))).collect();
-        let are_leftovers_purged = level.has(Feature::LeftoverPurges);
-        let file = |(at, versions): ((VolumeId, InodeId), _)| {
-            (at, File { readers: families.get(&at.0).cloned(), versions, are_leftovers_purged })
-        };
+        let file =
+            |(at, versions): ((VolumeId, InodeId), _)| (at, File { readers: families.get(&at.0).cloned(), versions });
         Ok(wanted.into_iter().zip(inodes).map(file).collect())
     }
 }
@@ -235,13 +216,13 @@ impl Suspect {
         let members = self.chunks.members().await?;
         let chunk = self.observation.chunk();
         let at = (chunk.volume, chunk.inode);
-        let before = self.chunks.files(members.level, vec![at]).await?;
+        let before = self.chunks.files(vec![at]).await?;
         let mut range = Some(KeyRange::versions(chunk));
         let mut listed = BTreeMap::new();
         while let Some(keys) = range {
             range = self.chunks.list(&members, keys, self.verify, &mut listed).await?;
         }
-        let after = self.chunks.files(members.level, vec![at]).await?;
+        let after = self.chunks.files(vec![at]).await?;
         let versions = listed.remove(&chunk).unwrap_or_default();
         let observe = |file: &File| Observation::new(chunk, members.epoch, versions.clone(), file);
         // If the inode changed meanwhile, this observation is inconclusive.

@@ -24,8 +24,6 @@ pub(super) struct File {
     pub readers: Option<Arc<Readers>>,
     /// By ascending layer.
     pub versions: Vec<(Layer, InodeFacts)>,
-    /// The service purges what a family no longer needs, and says while it does. It needs `Feature::LeftoverPurges`.
-    pub are_leftovers_purged: bool,
 }
 
 /// One observation of a chunk. Two observations are equal if nothing changed between them.
@@ -37,7 +35,6 @@ pub(super) struct Observation {
     versions: BTreeMap<Layer, Replicas>,
     uses: Vec<Use>,
     has_family: bool,
-    are_leftovers_purged: bool,
 }
 
 /// The volumes and snapshots that read one version of the chunk through one version of the inode.
@@ -70,14 +67,7 @@ impl Observation {
                 file.versions.first().map(only).into_iter().collect()
             }
         };
-        Self {
-            chunk,
-            epoch,
-            versions,
-            uses,
-            has_family: file.readers.is_some(),
-            are_leftovers_purged: file.are_leftovers_purged,
-        }
+        Self { chunk, epoch, versions, uses, has_family: file.readers.is_some() }
     }
 
     pub fn chunk(&self) -> ChunkKey {
@@ -154,9 +144,6 @@ impl Observation {
             return None;
         }
         let readers: Vec<&Use> = self.uses.iter().filter(|it| it.version == Some(layer)).collect();
-        if !self.are_leftovers_purged && !readers.iter().any(|it| it.is_private) {
-            return None;
-        }
         let is_kept = |it: &&Use| it.has_snapshot || (!it.is_private && self.is_current(it));
         let Some(Use { inode, .. }) = readers.first() else {
             return Some(("orphan-chunk", "no volume or snapshot reads it".into()));
@@ -246,7 +233,7 @@ mod tests {
             (Layer(layer), InodeFacts { content, purging: Vec::new(), volume_gone: false, whole: size.unwrap_or(0) })
         };
         let readers = family.map(|family| Arc::new(Readers::new(family.clone())));
-        let file = File { readers, versions: inodes.iter().map(inode).collect(), are_leftovers_purged: true };
+        let file = File { readers, versions: inodes.iter().map(inode).collect() };
         Observation::new(CHUNK, Epoch(1), chunks.iter().map(replicas).collect(), &file)
     }
 
@@ -320,8 +307,6 @@ mod tests {
         assert_eq!(judge(&family, &[(1, 9000)], &grown), NONE);
         let mut garbage = observe(Some(&family), &[(0, 5000), (1, 0)], &deleted);
         assert_eq!(kinds(&garbage), ["orphan-chunk"]);
-        let below_level_3 = Observation { are_leftovers_purged: false, ..garbage.clone() };
-        assert_eq!(kinds(&below_level_3), NONE, "older servers do not say that a sweep runs");
         garbage.uses[0].inode.volume_gone = true;
         assert_eq!(kinds(&garbage), NONE, "the sweep has not ended");
     }

@@ -1,11 +1,10 @@
 //! Asks the metadata servers what each server has reported about the encryption of its data directories.
 
-use holdfast_client::{Cluster, Member};
+use holdfast_client::Cluster;
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::encryption::{Directories, DiskKeyRequest};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Request, Response};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,10 +16,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The newest report of each server that any of the `asked` metadata servers has.
 pub async fn recorded(cluster: &Cluster, asked: impl Iterator<Item = ServerId>) -> BTreeMap<Holder, Directories> {
     let list = |cluster: Cluster, id| async move {
-        let build = cluster.build_of(&Member::Metadata(id), PROBE_TIMEOUT).await;
-        if !build.is_some_and(|build| build.knows(Feature::DiskKeys)) {
-            return Vec::new();
-        }
         match cluster.ask_server(id, AdminRequest::DiskKeys(DiskKeyRequest::List), PROBE_TIMEOUT).await {
             Some(AdminAnswer::Directories(reports)) => reports,
             _ => Vec::new(),

@@ -10,7 +10,7 @@ use holdfast_types::{GroupId, MapVersion, MemberId, NodeId, ServerId, escape};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, HeldByNode};
 use holdfast_wire::group::KeyRange;
 use holdfast_wire::inventory::{KnownFamilies, Listing};
-use holdfast_wire::level::{Feature, Level};
+use holdfast_wire::level::Feature;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata_copy::{CopyAnswer, CopyRequest, HeldCopies};
 use holdfast_wire::revocations::Revocations;
@@ -120,7 +120,7 @@ impl<'a> Nodes<'a> {
         if self.maps().any(ClusterMap::is_encrypted) {
             configs.iter().try_for_each(crate::encryption::refuse_plain)?;
         }
-        let (families, spoken) = self.families().await?;
+        let families = self.families().await?;
         let revocations = self.revocations().await?;
         let before = survey.before()?;
         ensure!(
@@ -133,25 +133,16 @@ impl<'a> Nodes<'a> {
             plan.held.clone_from(&self.held);
             plan.families = families;
             plan.revocations = revocations;
-            plan.has_old_node = !spoken.has(Feature::GivenUpBlocks);
             amend(plan);
         };
         let list: Lister<'_> = &mut |member, group, range| self.list(member, group, range);
-        let list = spoken.has(Feature::Inventories).then_some(list);
-        Ok(restore::restore(configs, path, head, survey, plan, list, progress)?)
+        Ok(restore::restore(configs, path, head, survey, plan, Some(list), progress)?)
     }
 
-    /// The newest families that a node knows, and the highest level that all nodes speak.
-    async fn families(&self) -> Result<(KnownFamilies, Level)> {
+    /// The newest families that a node knows.
+    async fn families(&self) -> Result<KnownFamilies> {
         let mut newest = KnownFamilies::default();
-        let mut spoken = Level::NEWEST;
         for (node, address) in &self.addresses {
-            let build = self.cluster.build_of(&Member::Storage(*node, address.clone()), NODE_TIMEOUT).await;
-            let level = build.map_or(Level::NEWEST, |build| build.highest);
-            spoken = spoken.min(level);
-            if !level.has(Feature::Inventories) {
-                continue;
-            }
             match self.cluster.ask_storage(*node, address, AdminRequest::HeldFamilies, NODE_TIMEOUT).await {
                 Some(AdminAnswer::Families(known)) => {
                     newest = std::cmp::max_by_key(newest, known, |known| known.version)
@@ -159,7 +150,7 @@ impl<'a> Nodes<'a> {
                 other => bail!("{}. Run the restore again", failure(*node, other)),
             }
         }
-        Ok((newest, spoken))
+        Ok(newest)
     }
 
     /// The copies of the metadata on the nodes' disks.
@@ -320,25 +311,12 @@ fn changes(outcome: &Outcome) -> Vec<String> {
                 .into(),
         );
     }
-    if !outcome.are_files_compared {
-        lines.push(
-            "warning: a storage node runs release 0.2.0 or older, so data that was removed after the backup reads as \
-             zeros. To have it found, upgrade the storage nodes and restore again"
-                .into(),
-        );
-    }
     if !outcome.volumes_uncompared.is_empty() {
         let groups = format!("too few storage nodes have listed {} groups", outcome.uncompared.len());
-        lines.push(match outcome.can_compare_later {
-            true => format!(
-                "{groups}: each is compared when it returns, before it serves. A file keeps what was appended there since \
+        lines.push(format!(
+            "{groups}: each is compared when it returns, before it serves. A file keeps what was appended there since \
                  the backup only if its volume is not mounted then"
-            ),
-            false => format!(
-                "warning: {groups}, and a storage node runs release 0.3.0, so data that was removed there reads as zeros. \
-                 To have it found, upgrade the storage nodes and restore again"
-            ),
-        });
+        ));
     }
     if outcome.files_lost > 0 {
         lines.push(format!(
@@ -347,13 +325,10 @@ fn changes(outcome: &Outcome) -> Vec<String> {
             outcome.files_lost
         ));
     }
-    if outcome.files_lost > 0 && !outcome.are_lost_files_counted {
-        lines.push(
-            "status counts those of other shards than the first only after `holdfast admin upgrade finalize`".into(),
-        );
-    }
     if let Some(level) = outcome.raised_to {
-        lines.push(format!("to mark what is lost, the upgrade was finalized at feature level {level}"));
+        lines.push(format!(
+            "the feature level was raised to {level}, so the release that wrote the backup cannot run this cluster"
+        ));
     }
     if outcome.files_extended > 0 {
         lines.push(format!("{} files grew after the backup, and keep what was added", outcome.files_extended));

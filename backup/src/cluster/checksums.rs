@@ -3,7 +3,7 @@
 //! Times alone cannot prove that a file is unchanged: a mount may crash after it has overwritten data and before it has
 //! committed the time. The checksums cover that case, and cost no read of the data.
 //!
-//! A CRC of 32 bits is no proof either: data that includes its own CRC always has the same one. So from feature level 3,
+//! A CRC of 32 bits is no proof either: data that includes its own CRC always has the same one. So
 //! the number of the last operation on each chunk counts too. Only that lets a changed file's other chunks be skipped.
 
 use super::session::{LEADER_TIMEOUT, ask_map};
@@ -18,7 +18,6 @@ use holdfast_types::{
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts};
 use holdfast_wire::family::branch;
 use holdfast_wire::group::KeyRange;
-use holdfast_wire::level::Feature;
 use holdfast_wire::map::ClusterMap;
 
 /// The most groups that are listed at once, and the most chunks of one answer.
@@ -114,12 +113,8 @@ impl Checksums {
 async fn list(cluster: &Cluster, map: &ClusterMap, group: GroupId, range: KeyRange) -> Result<Vec<Listed>, String> {
     let member = map.view(group).ok_or("a group has no view")?.primary;
     let address = &map.nodes.get(&member.node).ok_or("a group has no primary")?.address;
-    let request = match map.level().has(Feature::NumberedChunks) {
-        true => AdminRequest::ListNumberedChunks { member, group, range, limit: PAGE },
-        false => AdminRequest::ListChunks { member, group, range, limit: PAGE, verify: false },
-    };
+    let request = AdminRequest::ListNumberedChunks { member, group, range, limit: PAGE };
     match cluster.ask_storage(member.node, address, request, LEADER_TIMEOUT).await {
-        Some(AdminAnswer::Chunks(page)) => Ok(page.into_iter().map(|facts| (facts, None)).collect()),
         Some(AdminAnswer::NumberedChunks(page)) => {
             Ok(page.into_iter().map(|(facts, number)| (facts, Some(number))).collect())
         }

@@ -2,7 +2,7 @@
 
 use super::preallocation::Preallocations;
 use super::reading::{TEMPORARY_LABEL, origin_of, versioned_source};
-use super::session::{LEADER_TIMEOUT, Session, ask_map};
+use super::session::{LEADER_TIMEOUT, Session};
 use super::sink::VolumeSink;
 use super::source::SnapshotSource;
 use crate::control::Control;
@@ -61,7 +61,6 @@ impl<'a> Copier<'a> {
     }
 
     async fn try_to_copy(&mut self, snapshot: &Snapshot, control: &Control) -> Result<()> {
-        let level = ask_map(self.cluster).await?.level();
         let reading = self.open(&snapshot.full_name(), snapshot.id, true).await?;
         let source = versioned_source(self.cluster, &reading, &origin_of(self.file, snapshot)).await;
         let writing = self.open(&self.own.copy.name, self.own.copy.id, false).await?;
@@ -71,8 +70,7 @@ impl<'a> Copier<'a> {
                 Some((_, mirror)) => mirror,
                 None => Mirror::survey(tree.clone(), control).await?,
             };
-            let sink =
-                VolumeSink::with_preallocations(&writing, level, Preallocations::of(&reading, Arc::clone(&source)));
+            let sink = VolumeSink::with_preallocations(&writing, Preallocations::of(&reading, Arc::clone(&source)));
             mirror.update(source, snapshot.bytes, tree, Arc::new(sink), control).await
         };
         let mirror = match updated.await {

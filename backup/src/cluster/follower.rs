@@ -8,7 +8,7 @@
 //! Invariant: an attempt that ends anywhere before `reach` leaves the previous point, and the next attempt starts from
 //! that.
 
-use super::session::{LEADER_TIMEOUT, Session, ask_map, describe};
+use super::session::{LEADER_TIMEOUT, Session, describe};
 use super::sink::VolumeSink;
 use super::source::SnapshotSource;
 use crate::control::Control;
@@ -161,7 +161,6 @@ impl<'a> Attempt<'a> {
         // A pass over another backup may have left its own.
         let parking = format!(".holdfast-parked-{}-{}", self.number, backup.id);
         let parking = FileName::new(parking.as_bytes()).expect("it is a valid name");
-        let level = ask_map(self.cluster).await?.level();
         let known = self.inventory.take();
 
         let session = self.open().await?;
@@ -170,7 +169,7 @@ impl<'a> Attempt<'a> {
                 Some(known) => known,
                 None => survey(&session, reader.keys(), control).await?,
             };
-            let sink = Arc::new(VolumeSink::new(&session, level));
+            let sink = Arc::new(VolumeSink::new(&session));
             let rows = apply(reader, manifest, sink, &inventory, &parking, control).await?;
             write_inventory(&session.client, session.root.inode, &spare, rows).await.map_err(failed("write", &spare))
         });

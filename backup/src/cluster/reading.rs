@@ -1,7 +1,7 @@
 //! The snapshot that a backup reads, and the temporary snapshots that killed backups have left.
 
 use super::checksums::Checksums;
-use super::session::{EXTRACT_MOUNT_POINT, LEADER_TIMEOUT, Session, ask, ask_map, delete, describe, unexpected};
+use super::session::{EXTRACT_MOUNT_POINT, LEADER_TIMEOUT, Session, ask, delete, describe, unexpected};
 use super::source::SnapshotSource;
 use crate::descent;
 use crate::error::{Error, Result};
@@ -10,8 +10,6 @@ use crate::volume::Source;
 use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots};
 use holdfast_types::{InodeId, Timestamp, VolumeId};
 use holdfast_wire::admin::{SessionState, SessionStatus};
-use holdfast_wire::branches::BRANCHES_LABEL;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::moves::BACKUP_MOUNT_POINT;
 use holdfast_wire::snapshot::{Snapshot, SnapshotRequest};
@@ -72,21 +70,14 @@ impl<'a> Reading<'a> {
         Ok(holdfast_client::list_pools(&self.cluster, LEADER_TIMEOUT).await?.name_of(pool).map(str::to_owned))
     }
 
-    /// The labels that place the snapshot in its volume's history. There are none if the volume is deleted, and
-    /// none of its branch if an earlier release may have left a break unrecorded.
+    /// The labels that place the snapshot in its volume's history. There are none if the volume is deleted.
     pub async fn history(&self, origin: &Origin) -> Result<Labels> {
         let volume = match describe(&self.cluster, &self.snapshot.volume).await {
             Ok(volume) if volume.first_id() == origin.source => volume,
             Ok(_) | Err(RequestError::Refused(MetadataError::NoVolume { .. })) => return Ok(Labels::new()),
             Err(error) => return Err(error.into()),
         };
-        let is_recorded =
-            volume.labels.contains_key(BRANCHES_LABEL) || ask_map(&self.cluster).await?.level().has(Feature::Branches);
-        Ok(if is_recorded {
-            descent::of_snapshot(&volume.labels, origin)
-        } else {
-            descent::restoration(&volume.labels)
-        })
+        Ok(descent::of_snapshot(&volume.labels, origin))
     }
 
     /// Whether a local file is one of the open snapshot's, by its number, its size and its time to the nanosecond.

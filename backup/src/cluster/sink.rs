@@ -9,7 +9,6 @@ use futures_util::{FutureExt, TryFutureExt};
 use holdfast_client::{Call, Client, ClientError, HandleId, OpenMode, Reply, ZeroMode};
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::acl;
-use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::namespace::{NamespaceError, NewNode, RenameMode, SetAttributes, SetTime, XattrMode};
 use holdfast_wire::open::{OPEN_WAIT_XATTR, OPEN_XATTR, OpenPolicy};
 use parking_lot::Mutex;
@@ -19,33 +18,28 @@ use std::ops::Range;
 pub struct VolumeSink {
     client: Client,
     root: InodeId,
-    /// The cluster's feature level.
-    level: Level,
     handles: Mutex<HashMap<InodeId, HandleId>>,
     preallocations: Option<Preallocations>,
 }
 
 impl VolumeSink {
-    pub fn new(session: &Session, level: Level) -> Self {
+    pub fn new(session: &Session) -> Self {
         Self {
             client: session.client.clone(),
             root: session.root.inode,
-            level,
             handles: Mutex::default(),
             preallocations: None,
         }
     }
 
     /// A sink whose files get the preallocated space of their originals. A backup does not record that.
-    pub fn with_preallocations(session: &Session, level: Level, preallocations: Preallocations) -> Self {
-        Self { preallocations: Some(preallocations), ..Self::new(session, level) }
+    pub fn with_preallocations(session: &Session, preallocations: Preallocations) -> Self {
+        Self { preallocations: Some(preallocations), ..Self::new(session) }
     }
 }
 
-/// The attributes that restore an inode's own policy. Below level 5, a wait without a rule is dropped: the service would
-/// add the volume's rule to it, and `shared` lifts the guard on shared memory.
-fn policy_attributes(policy: Option<OpenPolicy>, level: Level) -> Vec<(&'static [u8], String)> {
-    let policy = policy.filter(|policy| policy.own_rule().is_some() || level.has(Feature::GuardWaits));
+/// The attributes that restore an inode's own policy.
+fn policy_attributes(policy: Option<OpenPolicy>) -> Vec<(&'static [u8], String)> {
     [OPEN_XATTR, OPEN_WAIT_XATTR].into_iter().filter_map(|name| Some((name, policy?.attribute(name)?))).collect()
 }
 
@@ -113,7 +107,7 @@ impl Sink for VolumeSink {
 
     fn finish<'a>(&'a self, inode: InodeId, entry: &'a Entry, atime: Timestamp) -> Answer<'a, ()> {
         async move {
-            for (name, value) in policy_attributes(entry.open, self.level) {
+            for (name, value) in policy_attributes(entry.open) {
                 self.client.set_xattr(inode, Bytes::from_static(name), value.into(), XattrMode::Set).await?;
             }
             let is_root = inode == self.root;
@@ -215,12 +209,11 @@ mod tests {
     use holdfast_wire::open::OpenRule;
 
     #[test]
-    fn a_wait_without_a_rule_is_restored_only_from_level_5() {
+    fn a_wait_without_a_rule_is_restored_without_one() {
         let wait = (OPEN_WAIT_XATTR, "7".to_owned());
         let only_wait = Some(OpenPolicy::only_wait(7));
-        assert_eq!(policy_attributes(only_wait, Level::V4), []);
-        assert_eq!(policy_attributes(only_wait, Level::V5), std::slice::from_ref(&wait));
+        assert_eq!(policy_attributes(only_wait), std::slice::from_ref(&wait));
         let with_rule = Some(OpenPolicy { rule: OpenRule::Shared, wait: 7 });
-        assert_eq!(policy_attributes(with_rule, Level::V4), [(OPEN_XATTR, "shared".to_owned()), wait]);
+        assert_eq!(policy_attributes(with_rule), [(OPEN_XATTR, "shared".to_owned()), wait]);
     }
 }

@@ -4,7 +4,7 @@
 //! taken. So no failure leaves a partial volume under that name, and nothing but a staging volume is ever deleted.
 
 use super::outage;
-use super::session::{LEADER_TIMEOUT, Session, ask, ask_map, delete, describe, unexpected};
+use super::session::{LEADER_TIMEOUT, Session, ask, delete, describe, unexpected};
 use super::sink::VolumeSink;
 use crate::control::Control;
 use crate::error::{Error, Result};
@@ -12,7 +12,6 @@ use crate::format::random;
 use crate::volume::Sink;
 use futures_util::future::BoxFuture;
 use holdfast_client::{Cluster, ClusterFile, MountError, RequestError, Snapshots, list_pools};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::Placement;
@@ -41,8 +40,6 @@ impl<'a> Staging<'a> {
     pub async fn begin(file: &'a ClusterFile, wanted: &'a str) -> Result<Self> {
         check_new_volume_name(wanted).map_err(Error::Invalid)?;
         let cluster = Cluster::connect(file)?;
-        let level = ask_map(&cluster).await?.level();
-        level.require(Feature::VolumeRestores).map_err(|error| Error::Invalid(error.to_string()))?;
         let mut is_taken = false;
         for volume in volumes(&cluster).await? {
             is_taken |= volume.record.name == wanted;
@@ -123,14 +120,13 @@ impl<'a> Staging<'a> {
                 Err(RequestError::Refused(MetadataError::VolumeExists { .. })) => self.describe().await?.record.id,
                 Err(error) => return Err(error.into()),
             };
-        let level = ask_map(&self.cluster).await?.level();
         let session = self.session.insert(Session::open(self.file, &self.temporary, id, false).await?);
         // Only the volume knows its groups, and so the disk that would be full first.
         let usage = session.client.usage().await.map_err(MountError::Client)?;
         if self.bytes_needed > usage.bytes_available && !usage.has_no_storage() {
             return Err(Error::NoRoom { needed: self.bytes_needed, available: usage.bytes_available });
         }
-        Ok(Arc::new(VolumeSink::new(session, level)))
+        Ok(Arc::new(VolumeSink::new(session)))
     }
 
     async fn describe(&self) -> Result<VolumeFacts, RequestError> {

@@ -14,7 +14,6 @@ use holdfast_client_core::disk_cache::{Cached, Fill, NOTE_HIT_EVERY};
 use holdfast_telemetry::metrics::Registry;
 use holdfast_types::size::MIB;
 use holdfast_types::{ChunkKey, ClusterId};
-use holdfast_wire::level::{Feature, Level};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -85,8 +84,6 @@ pub struct DiskCache {
     lookups: SyncSender<Lookup>,
     jobs: SyncSender<Job>,
     patience: Arc<Mutex<Patience>>,
-    /// Set while the cluster's feature level keeps the mount from using the cache.
-    level_too_low: Mutex<Option<String>>,
     /// Each [`FillProtection`] has a clone.
     protections: Arc<()>,
 }
@@ -136,8 +133,8 @@ impl DiskCache {
             let (shared, queue) = (shared.clone(), queue.clone());
             std::thread::Builder::new().name("cache-read".into()).spawn(move || serve_lookups(&shared, &queue))?;
         }
-        let (patience, level_too_low, protections) = Default::default();
-        Ok(Self { shared, lookups, jobs, patience, level_too_low, protections })
+        let (patience, protections) = Default::default();
+        Ok(Self { shared, lookups, jobs, patience, protections })
     }
 
     /// Loads the blocks of a chunk's range, given as chunk, offset and length. `None` if any is missing, or the disk does
@@ -217,22 +214,13 @@ impl DiskCache {
         }
     }
 
-    /// Takes the cluster's feature level, and warns once if the cache is idle because of it.
-    pub fn learn_level(&self, level: Level) {
-        let refusal = level.require(Feature::DiskCaches).err().map(|error| error.to_string());
-        let former = std::mem::replace(&mut *self.level_too_low.lock(), refusal.clone());
-        if let (None, Some(refusal)) = (former, refusal) {
-            tracing::warn!(notice = tracing::field::Empty, "the disk cache is not used: {refusal}");
-        }
-    }
-
     /// The state now.
     pub fn status(&self) -> Status {
         let Shared { path, size_bytes, counters, queued_bytes, problem, .. } = &*self.shared;
         // First, so that the rest covers every fill that has left the queue.
         let queued_bytes = queued_bytes.load(Ordering::SeqCst);
         let is_slow = !self.patience.lock().may_wait(Instant::now());
-        let problem = self.level_too_low.lock().clone().or_else(|| problem.lock().clone());
+        let problem = problem.lock().clone();
         Status {
             directory: path.to_string_lossy().into_owned(),
             size_bytes: *size_bytes,

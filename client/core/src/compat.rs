@@ -1,15 +1,12 @@
-//! Translates between grants, recalls and releases and the frozen messages that [`holdfast_wire::lease`] lists, and
-//! chooses the older form of a request for a cluster that lacks the newer one.
+//! Translates between grants, recalls and releases and the frozen messages that [`holdfast_wire::lease`]  lists.
 
 use crate::lease::State;
 use crate::recovery_journal::{Key, Kind};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence, Timestamp};
 use holdfast_wire::end_reason::EndReason;
-use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::{Grant, ReadRecall, Recall, Recalled, Release, Rights, Scope};
-use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Answer, Event, Request, Response};
-use holdfast_wire::namespace::{Attributes, Mutation, Query};
+use holdfast_wire::namespace::{Attributes, Mutation};
 use holdfast_wire::rates::Allowance;
 use holdfast_wire::resume::Resumed;
 
@@ -215,7 +212,7 @@ macro_rules! any_release {
 pub(crate) use any_release;
 
 /// The requests that carry releases, each with those that it carries.
-pub(crate) fn release_requests(releases: Vec<Release>, level: Level) -> Vec<(Request, Vec<Release>)> {
+pub(crate) fn release_requests(releases: Vec<Release>) -> Vec<(Request, Vec<Release>)> {
     let mut requests = Vec::new();
     let mut batch = Vec::new();
     let mut inodes = Vec::new();
@@ -225,15 +222,9 @@ pub(crate) fn release_requests(releases: Vec<Release>, level: Level) -> Vec<(Req
                 let open = std::mem::take(&mut release.open);
                 requests.push((Request::ReleaseVolume { event: release.seq, open }, vec![release]));
             }
-            Scope::Inode(inode) if level.has(Feature::WriteLeases) => {
+            Scope::Inode(inode) => {
                 inodes.push((inode, release.open.first().map(|(_, access)| *access)));
                 batch.push(release);
-            }
-            Scope::Inode(inode) => {
-                // This message records no open.
-                release.open.clear();
-                let mutation = Mutation::ReturnDelegation { inode, since: LogIndex(release.seq) };
-                requests.push((Request::Mutate(mutation), vec![release]));
             }
         }
     }
@@ -247,14 +238,4 @@ pub(crate) fn release_requests(releases: Vec<Release>, level: Level) -> Vec<(Req
 pub(crate) fn release_key(request: &Request) -> Option<Key> {
     let Request::ReleaseVolume { event, .. } = request else { return None };
     Some(Key(Kind::VolumeRelease, *event, 0))
-}
-
-// ---- other requests ----
-
-/// The query that waits until no other host's open is in the way.
-pub(crate) fn await_access(inode: InodeId, intent: Intent, waited_ms: u32, level: Level) -> Query {
-    match intent {
-        Intent::Open(access) if !level.has(Feature::Guards) => Query::AwaitOpen { inode, access, waited_ms },
-        _ => Query::AwaitAccess { inode, intent, waited_ms },
-    }
 }

@@ -83,7 +83,7 @@ pub enum Input {
         /// The leader may leave out the changes that concern none of these inodes.
         interest: Option<holdfast_wire::changes::Interest>,
         /// The mount subscribes only once the cluster has this.
-        needs: holdfast_wire::level::Feature,
+        needs: Option<holdfast_wire::level::Feature>,
     },
     /// The kernel has the sizes that `Notice::Grown` with this event named.
     Raised {

@@ -22,7 +22,8 @@ const QUEUE_MAX: usize = 4 * holdfast_wire::async_ops::ASYNC_OPS_MAX;
 pub(crate) struct Wish {
     pub after: Option<Cursor>,
     pub interest: Option<Interest>,
-    pub needs: Feature,
+    /// The feature that the cluster must have for it.
+    pub needs: Option<Feature>,
 }
 
 /// What the volume lease says of other hosts' changes.
@@ -73,9 +74,8 @@ impl Subscription {
         self.wish = Some(wish);
     }
 
-    /// What the cluster must have for the present wish.
-    pub fn needs(&self) -> Option<Feature> {
-        self.wish.as_ref().map(|wish| wish.needs)
+    pub fn wish(&self) -> Option<&Wish> {
+        self.wish.as_ref()
     }
 
     pub fn on_renewal(&mut self, time: Timestamp) {
@@ -263,7 +263,7 @@ mod tests {
     fn answer(subscription: &mut Subscription) -> bool {
         let batch = Changes { next: CURSOR, has_gap: false, changes: Vec::new(), closed: Vec::new() };
         let heard = subscription.on_answered(batch);
-        subscription.want(Wish { after: Some(CURSOR), interest: None, needs: Feature::ChangeFeeds });
+        subscription.want(Wish { after: Some(CURSOR), interest: None, needs: None });
         matches!(heard, Heard::Changes { batch, .. } if batch.has_gap)
     }
 

@@ -8,7 +8,6 @@ use crate::options::{MountError, MountOptions};
 use holdfast_client_core::ClientError;
 use holdfast_types::{SessionId, ShardId, VolumeId};
 use holdfast_wire::browsing::{self, Browse, BrowseRequest, ShownSnapshot};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -42,9 +41,8 @@ impl Browsing {
     /// If the mount's session is over, or the leader refuses.
     pub async fn list(&self) -> Result<Option<Vec<ShownSnapshot>>, ClientError> {
         match self.ask(|parent| BrowseRequest::List { parent }).await? {
-            Some(Response::Shown(listing)) => Ok(listing),
-            Some(_) => Err(ClientError::Protocol { detail: "unexpected reply to a listing of snapshots" }),
-            None => Ok(None),
+            Response::Shown(listing) => Ok(listing),
+            _ => Err(ClientError::Protocol { detail: "unexpected reply to a listing of snapshots" }),
         }
     }
 
@@ -82,16 +80,12 @@ impl Browsing {
         Err(ClientError::SessionOver { reason: "the session of the mount has ended".into() })
     }
 
-    /// `None` below the feature level.
-    async fn ask(&self, request: impl Fn(SessionId) -> BrowseRequest) -> Result<Option<Response>, ClientError> {
+    async fn ask(&self, request: impl Fn(SessionId) -> BrowseRequest) -> Result<Response, ClientError> {
         loop {
             let request = Request::Browse(request(self.session().await?));
-            if self.parent.level().is_some_and(|level| !level.has(Feature::Browsing)) {
-                return Ok(None);
-            }
             let cluster = self.cluster.get_or_init(|| Cluster::over(self.parent.transport()));
             match cluster.request(ShardId::CLUSTER, request, ATTEMPT).await {
-                Ok(response) => return Ok(Some(response)),
+                Ok(response) => return Ok(response),
                 // The mount is about to resume under a new session, or to end.
                 Err(RequestError::Refused(MetadataError::SessionEnded { .. }) | RequestError::Unavailable { .. }) => {
                     tokio::time::sleep(PAUSE).await;

@@ -131,12 +131,9 @@ impl Cluster {
     /// # Errors
     /// [`RequestError`].
     pub async fn shards(&self, timeout: Duration) -> Result<ShardList, RequestError> {
-        let status = match self.request(ShardId::CLUSTER, Request::StatusV2, timeout).await {
-            Ok(Response::StatusV2(status)) => status,
-            Ok(other) => return Err(RequestError::Malformed(format!("an unexpected response: {other:?}"))),
-            // Release 0.1.0 knows neither the request nor further shards.
-            Err(RequestError::Unsupported { .. }) => return Ok(ShardList::default()),
-            Err(error) => return Err(error),
+        let status = match self.request(ShardId::CLUSTER, Request::StatusV2, timeout).await? {
+            Response::StatusV2(status) => status,
+            other => return Err(RequestError::Malformed(format!("an unexpected response: {other:?}"))),
         };
         let list = status.extensions.get().map_err(|error| RequestError::Malformed(error.to_string()))?;
         Ok(list.unwrap_or_default())
@@ -226,8 +223,7 @@ impl Cluster {
         }
     }
 
-    /// Sends a request about certificates to one server after another, until one can answer it. A server of release
-    /// 0.1.0 counts as having no signing key.
+    /// Sends a request about certificates to one server after another, until one can answer it.
     ///
     /// # Errors
     /// [`RequestError`], also for a refusal.
@@ -260,7 +256,6 @@ impl Cluster {
                         server.0
                     )));
                 }
-                Err(Failure::Unsupported) => return Ok((server, AuthorityAnswer::NoKey)),
                 Err(failure) => format!("metadata server {}: {failure}", server.0),
             };
             if started.elapsed() >= timeout {

@@ -3,30 +3,8 @@
 use crate::cluster::{Cluster, RequestError};
 use holdfast_types::ShardId;
 use holdfast_wire::credential::{Credential, CredentialId};
-use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Request, Response};
 use std::time::Duration;
-
-/// Whether the cluster's feature level has credentials.
-///
-/// # Errors
-/// [`RequestError`].
-pub async fn has_credentials(cluster: &Cluster, timeout: Duration) -> Result<bool, RequestError> {
-    Ok(feature_level(cluster, timeout).await?.has(Feature::Credentials))
-}
-
-/// The cluster's feature level.
-///
-/// # Errors
-/// [`RequestError`].
-pub async fn feature_level(cluster: &Cluster, timeout: Duration) -> Result<Level, RequestError> {
-    match cluster.request(ShardId::CLUSTER, Request::StatusV2, timeout).await {
-        Ok(Response::StatusV2(status)) => Ok(status.level),
-        Ok(other) => Err(unexpected(&other)),
-        Err(RequestError::Unsupported { .. }) => Ok(Level::V1),
-        Err(error) => Err(error),
-    }
-}
 
 /// All credentials that the caller may see. `timeout` applies to each page.
 ///

@@ -32,7 +32,7 @@ mod waits;
 pub use browsing::Browsing;
 pub use cluster::{Asked, Cluster, RequestError};
 pub use cluster_file::{ClusterFile, ClusterFileError, MetadataAddress, TlsFiles};
-pub use credentials::{feature_level, has_credentials, list_credentials};
+pub use credentials::list_credentials;
 pub use holdfast_cache::Settings as DiskCacheSettings;
 pub use holdfast_client_core::{
     CAPABILITY_XATTR, CLOSING_PID, Call, CallId, ClientError, Config, Data, Durability, Expired, GrownFile, HandleId,

@@ -369,7 +369,7 @@ impl Client {
         &self,
         after: Option<Cursor>,
         interest: Option<Interest>,
-        needs: Feature,
+        needs: Option<Feature>,
         subscriber: Subscriber,
     ) {
         let mut state = self.shared.lock();
@@ -606,9 +606,12 @@ impl Shared {
         self.transport.learn_nodes(update);
         if let MapUpdate::Full(map) = update {
             self.transport.learn(&map.servers);
-            // A cluster that is not formed yet has no level.
-            if let Some(reads) = self.cached_reads.as_ref().filter(|_| map.feature_level > 0) {
-                reads.cache.learn_level(map.level());
+            if map.is_too_old() {
+                tracing::warn!(
+                    "the cluster is at feature level {}, so this mount reads and writes no data until you run: holdfast admin \
+                     upgrade finalize",
+                    map.level()
+                );
             }
             if let Some(journal) = &self.journal {
                 self.servers.record(map, &**journal);

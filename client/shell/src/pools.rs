@@ -14,7 +14,6 @@ pub async fn list_pools(cluster: &Cluster, timeout: Duration) -> Result<Pools, R
     match cluster.request(ShardId::CLUSTER, Request::StatusV2, timeout).await {
         Ok(Response::StatusV2(status)) => Ok(status.pools()),
         Ok(other) => Err(RequestError::Malformed(format!("the leader sent an unexpected response: {other:?}"))),
-        Err(RequestError::Unsupported { .. }) => Ok(Pools::default()),
         Err(error) => Err(error),
     }
 }

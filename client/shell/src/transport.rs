@@ -19,7 +19,6 @@ use holdfast_wire::chunk::{self, ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::control::ControlMessage;
 use holdfast_wire::envelope::{self, Enclosed};
 use holdfast_wire::kind::Kind;
-use holdfast_wire::level::Feature;
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{self, Answer, Envelope, MetadataError};
 use holdfast_wire::namespace;
@@ -29,7 +28,6 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
@@ -194,15 +192,7 @@ pub(crate) fn connect(cluster: &ClusterFile, unused_max: Option<Duration>) -> Re
     let metadata = Arc::new(MetadataPeers::new(identity.clone(), runtime.clone(), unused_max));
     let servers = Arc::clone(&metadata);
     let paths = PathWatch::new(identity.clone(), Box::new(move |report| report_paths(&servers, report)));
-    let sockets = Sockets {
-        identity,
-        metadata,
-        paths,
-        storage: Mutex::default(),
-        has_envelopes: AtomicBool::new(false),
-        has_read_envelopes: AtomicBool::new(false),
-        runtime,
-    };
+    let sockets = Sockets { identity, metadata, paths, storage: Mutex::default(), runtime };
     cluster.metadata.iter().try_for_each(|server| sockets.metadata.add(server.server(), &server.address))?;
     let servers = Arc::downgrade(&sockets.metadata);
     let peers = move || Some(servers.upgrade()?.all());
@@ -210,11 +200,10 @@ pub(crate) fn connect(cluster: &ClusterFile, unused_max: Option<Duration>) -> Re
     Ok(Box::new(sockets))
 }
 
-/// Sends a report to each connected server that understands it, without waiting for answers.
+/// Sends a report to each connected server, without waiting for answers.
 fn report_paths(servers: &MetadataPeers, report: PathReport) {
     let message = AdminRequest::ReportPaths(report).encode();
-    for peer in servers.all().iter().filter(|peer| peer.build().is_some_and(|build| build.knows(Feature::PathReports)))
-    {
+    for peer in servers.all().iter().filter(|peer| peer.build().is_some()) {
         peer.call_then(Kind::Admin as u16, message.clone(), Bytes::new(), REPORT_DEADLINE, drop);
     }
 }
@@ -225,10 +214,6 @@ struct Sockets {
     metadata: Arc<MetadataPeers>,
     paths: Arc<PathWatch>,
     storage: Mutex<BTreeMap<NodeId, (String, Peer)>>,
-    /// A map has shown feature level 2.
-    has_envelopes: AtomicBool,
-    /// A map has shown feature level 3.
-    has_read_envelopes: AtomicBool,
     runtime: Handle,
 }
 
@@ -342,10 +327,6 @@ impl Transport for Sockets {
 
     fn learn_nodes(&self, update: &MapUpdate) {
         self.paths.learn(update);
-        if let MapUpdate::Full(map) = update {
-            self.has_envelopes.fetch_or(map.level().has(Feature::Envelopes), Ordering::Relaxed);
-            self.has_read_envelopes.fetch_or(map.level().has(Feature::ReadEnvelopes), Ordering::Relaxed);
-        }
     }
 
     fn learn(&self, servers: &BTreeMap<ServerId, String>) {
@@ -424,7 +405,7 @@ impl Transport for Sockets {
     }
 
     fn chunks_then(&self, runtime: &Handle, sends: Vec<ChunkSend>) {
-        let gathers = sends.len() > 1 && self.has_envelopes.load(Ordering::Relaxed);
+        let gathers = sends.len() > 1;
         let mut small = Vec::new();
         for ChunkSend { call, timeout, trace, then } in sends {
             let node = call.node;
@@ -436,8 +417,8 @@ impl Transport for Sockets {
             };
             drop(entered);
             let caller = ChunkCaller { node, paths: Arc::clone(&self.paths), runtime: runtime.clone(), then };
-            let may_share = matches!(call.request().op, ChunkOp::Write { .. } | ChunkOp::Patch { .. })
-                || (call.is_prefetch && self.has_read_envelopes.load(Ordering::Relaxed));
+            let may_share =
+                matches!(call.request().op, ChunkOp::Write { .. } | ChunkOp::Patch { .. }) || call.is_prefetch;
             // An envelope has the shortest timeout of its requests, and a read's depends on the node's role.
             let key = (node, call.route.is_some_and(|route| route.replica == Replica::Member));
             let (request, pieces) = call.seal();

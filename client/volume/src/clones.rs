@@ -43,7 +43,7 @@ impl<'a, C: Cluster> Clones<'a, C> {
     ///
     /// # Errors
     /// [`VolumeError::Different`], [`VolumeError::NoSnapshot`], [`VolumeError::NoVolume`], [`VolumeError::OutOfRange`],
-    /// [`VolumeError::NotTaken`], [`VolumeError::Unfinalized`].
+    /// [`VolumeError::NotTaken`].
     pub async fn create(&self, spec: &VolumeSpec, source: &Source) -> Result<VolumeFacts, VolumeError> {
         let name = volume_name(&spec.name)?;
         let _lock = self.volumes.lock_volume(&name).await?;
@@ -84,8 +84,6 @@ impl<'a, C: Cluster> Clones<'a, C> {
         }
         let former = FormerPlaces::of(&snapshot.labels);
         self.check_placement(SetId::of(snapshot.family), &former, spec).await?;
-        self.volumes.check_rates(&spec.rates).await?;
-        self.volumes.check_browsing(spec.browse_snapshots).await?;
         let mut labels = Ledger::new(name, self.volumes.driver(), spec).with_source(source).into_labels();
         former.write(&mut labels);
         let limits = Limits { bytes, inodes: spec.inodes };

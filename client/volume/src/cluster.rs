@@ -1,12 +1,11 @@
 //! The plugins' interface to the cluster.
 
 use crate::error::VolumeError;
-use holdfast_client::{RequestError, Snapshots, feature_level, has_credentials, list_credentials, list_pools};
+use holdfast_client::{RequestError, Snapshots, list_credentials, list_pools};
 use holdfast_types::{InstanceGeneration, ShardId, VolumeId};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace};
 use holdfast_wire::credential::{CredentialState, Publication, Scope};
 use holdfast_wire::health::Health;
-use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::{Placement, Pools};
@@ -39,9 +38,6 @@ pub enum Refusal {
     /// The snapshot was not taken.
     #[error("{0}")]
     NotTaken(String),
-    /// The request needs a finalized upgrade.
-    #[error("the upgrade is not finalized")]
-    Unfinalized,
     /// The volume is mounted.
     #[error("it has {}", holdfast_types::readable::count((*.sessions).into(), "mount"))]
     Busy {
@@ -73,7 +69,6 @@ impl Refusal {
             Self::NoVolume => VolumeError::NoVolume { name },
             Self::NoSnapshot => VolumeError::NoSnapshot { name },
             Self::NotTaken(reason) => VolumeError::NotTaken { name, reason },
-            Self::Unfinalized => VolumeError::Unfinalized,
             Self::Exists => VolumeError::Different { name, difference: "was just created by another request".into() },
             Self::Busy { .. } => VolumeError::InUse {
                 name,
@@ -177,8 +172,7 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         generation: u64,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Sets or removes a node's right to mount a volume, if the volume still has the label `key` with `text`. Does
-    /// nothing before the upgrade is finalized, when no node has a credential of its own.
+    /// Sets or removes a node's right to mount a volume, if the volume still has the label `key` with `text`.
     fn publish(
         &self,
         volume: VolumeId,
@@ -187,14 +181,6 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         key: String,
         text: String,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
-
-    /// The cluster's feature level.
-    fn level(&self) -> impl Future<Output = Result<Level, Refusal>> + Send;
-
-    /// Whether the upgrade from release 0.1.0 is finalized.
-    fn is_finalized(&self) -> impl Future<Output = Result<bool, Refusal>> + Send {
-        async { Ok(self.level().await?.has(Feature::Credentials)) }
-    }
 
     /// Whether a node has a valid credential of its own.
     fn has_credential(&self, node: &str) -> impl Future<Output = Result<bool, Refusal>> + Send;
@@ -257,18 +243,6 @@ fn fencing(mut labels: Labels) -> Labels {
     labels
 }
 
-/// Converts the error of a request that needs a finalized upgrade.
-async fn refusal(cluster: &holdfast_client::Cluster, error: RequestError) -> Refusal {
-    if !matches!(error, RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) {
-        return error.into();
-    }
-    match cluster.is_finalized().await {
-        Ok(true) => error.into(),
-        Ok(false) => Refusal::Unfinalized,
-        Err(refusal) => refusal,
-    }
-}
-
 impl Cluster for holdfast_client::Cluster {
     async fn create(&self, name: &str, limits: Limits, open: OpenPolicy, labels: Labels) -> Result<(), Refusal> {
         volume(self, Request::CreateVolume { name: name.into(), limits, open, labels }).await
@@ -283,11 +257,8 @@ impl Cluster for holdfast_client::Cluster {
         placement: &Placement,
     ) -> Result<(), Refusal> {
         let request = create_volume(name.into(), limits, open, labels, placement);
-        match self.request(ShardId::CLUSTER, request, PATIENCE).await {
-            Ok(_) => Ok(()),
-            Err(RequestError::Unsupported { .. }) => Err(Refusal::Unfinalized),
-            Err(error) => Err(refusal(self, error).await),
-        }
+        self.request(ShardId::CLUSTER, request, PATIENCE).await?;
+        Ok(())
     }
 
     async fn pools(&self) -> Result<Pools, Refusal> {
@@ -339,14 +310,10 @@ impl Cluster for holdfast_client::Cluster {
     }
 
     async fn snapshot(&self, volume: &str, name: &str, labels: Labels) -> Result<Snapshot, Refusal> {
-        match Snapshots::of(self, PATIENCE).create(volume, name, fencing(labels)).await {
-            Ok(snapshot) => Ok(snapshot),
-            Err(error) => Err(refusal(self, error).await),
-        }
+        Ok(Snapshots::of(self, PATIENCE).create(volume, name, fencing(labels)).await?)
     }
 
     async fn snapshot_group(&self, volumes: &[String], name: &str, labels: Labels) -> Result<Vec<Snapshot>, Refusal> {
-        self.level().await?.require(Feature::GroupSnapshots).map_err(|error| Refusal::NotTaken(error.to_string()))?;
         Ok(Snapshots::of(self, PATIENCE).create_group(volumes, name, fencing(labels)).await?)
     }
 
@@ -356,13 +323,7 @@ impl Cluster for holdfast_client::Cluster {
         name: Option<&str>,
         after: VolumeId,
     ) -> Result<Vec<Snapshot>, Refusal> {
-        match Snapshots::of(self, PATIENCE).page(volume, name, after).await {
-            Ok(page) => Ok(page),
-            Err(error) => match refusal(self, error).await {
-                Refusal::Unfinalized => Ok(Vec::new()),
-                other => Err(other),
-            },
-        }
+        Ok(Snapshots::of(self, PATIENCE).page(volume, name, after).await?)
     }
 
     async fn delete_snapshot(&self, snapshot: VolumeId) -> Result<(), Refusal> {
@@ -399,24 +360,11 @@ impl Cluster for holdfast_client::Cluster {
         text: String,
     ) -> Result<(), Refusal> {
         let request = Request::PublishVolume { volume, node: node.into(), publication, if_label: Some((key, text)) };
-        let publish = async || self.request(ShardId::CLUSTER, request.clone(), FENCE_TIMEOUT).await.map(drop);
-        match publish().await {
-            Err(RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) => {
-                // The upgrade may have been finalized since the refusal.
-                if has_credentials(self, PATIENCE).await? { Ok(publish().await?) } else { Ok(()) }
-            }
-            done => Ok(done?),
-        }
-    }
-
-    async fn level(&self) -> Result<Level, Refusal> {
-        Ok(feature_level(self, PATIENCE).await?)
+        self.request(ShardId::CLUSTER, request, FENCE_TIMEOUT).await?;
+        Ok(())
     }
 
     async fn has_credential(&self, node: &str) -> Result<bool, Refusal> {
-        if !has_credentials(self, PATIENCE).await? {
-            return Ok(false);
-        }
         let scope = Scope::Node { node: node.into() };
         let all = list_credentials(self, PATIENCE).await?;
         Ok(all.iter().any(|known| known.scope == scope && known.standing == CredentialState::Valid))
@@ -426,7 +374,6 @@ impl Cluster for holdfast_client::Cluster {
         match self.request(ShardId::CLUSTER, Request::StatusV2, PATIENCE).await {
             Ok(Response::StatusV2(status)) => Ok(status.extensions.get().ok().flatten()),
             Ok(other) => odd(&other),
-            Err(RequestError::Unsupported { .. }) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }

@@ -63,12 +63,6 @@ pub enum VolumeError {
         /// Names the mount that held it up, if one did.
         reason: String,
     },
-    /// The cluster's upgrade from release 0.1.0 is not finalized.
-    #[error(
-        "a volume's own pool or number of replicas, snapshots, clones and schedules need a finalized upgrade; upgrade every \
-         server, then run `holdfast admin upgrade finalize`"
-    )]
-    Unfinalized,
     /// The request is invalid.
     #[error("{reason}")]
     Invalid {

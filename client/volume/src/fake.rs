@@ -9,7 +9,6 @@ use holdfast_types::{
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SessionState, SessionStatus};
 use holdfast_wire::credential::Publication;
 use holdfast_wire::health::Health;
-use holdfast_wire::level::Level;
 use holdfast_wire::lineage::{self, SNAPSHOT_LABEL, VOLUME_LABEL};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::places::FormerPlaces;
@@ -442,10 +441,6 @@ impl Cluster for FakeCluster {
             Ok(())
         })
         .await
-    }
-
-    async fn level(&self) -> Result<Level, Refusal> {
-        self.ask(|_| Ok(Level::NEWEST)).await
     }
 
     async fn has_credential(&self, _: &str) -> Result<bool, Refusal> {

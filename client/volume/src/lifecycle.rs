@@ -11,7 +11,6 @@ use crate::space;
 use crate::spec::{Capacity, NODES_PREFIX, Source, VolumeSpec, volume_name};
 use holdfast_wire::admin::SessionStatus;
 use holdfast_wire::browsing;
-use holdfast_wire::level::Feature;
 use holdfast_wire::moves::COPY_LABEL;
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::Placement;
@@ -154,9 +153,6 @@ impl<C: Cluster> Volumes<C> {
             if let Some(facts) = self.existing(&name, spec, None).await? {
                 return Ok(facts);
             }
-            self.check_schedule(&spec.schedule).await?;
-            self.check_rates(&spec.rates).await?;
-            self.check_browsing(spec.browse_snapshots).await?;
             let labels = Ledger::new(&name, self.driver, spec).into_labels();
             let placement = self.own_placement(spec).await?;
             if spec.placement.replicas == Some(1) {
@@ -340,7 +336,7 @@ impl<C: Cluster> Volumes<C> {
     /// Changes a volume's schedule. The snapshots and backups that exist stay.
     ///
     /// # Errors
-    /// [`VolumeError::NoVolume`], [`VolumeError::Unfinalized`], [`VolumeError::Invalid`] if `change` fails.
+    /// [`VolumeError::NoVolume`], [`VolumeError::Invalid`] if `change` fails.
     pub async fn set_schedule(
         &self,
         name: &str,
@@ -354,7 +350,6 @@ impl<C: Cluster> Volumes<C> {
             if after == before {
                 return Ok(());
             }
-            self.check_schedule(&after).await?;
             after.write(&mut facts.labels);
             if self.relabel(&facts, Ledger::of(&facts)).await? {
                 return Ok(());
@@ -365,7 +360,7 @@ impl<C: Cluster> Volumes<C> {
     /// Changes a volume's rate limits.
     ///
     /// # Errors
-    /// [`VolumeError::NoVolume`], [`VolumeError::Invalid`] before the upgrade is finalized.
+    /// [`VolumeError::NoVolume`].
     pub async fn set_rates(&self, name: &str, change: &RateChange) -> Result<(), VolumeError> {
         let _lock = self.lock_volume(name).await?;
         loop {
@@ -375,7 +370,6 @@ impl<C: Cluster> Volumes<C> {
             if after == before {
                 return Ok(());
             }
-            self.check_rates(&after).await?;
             after.write(&mut facts.labels);
             if self.relabel(&facts, Ledger::of(&facts)).await? {
                 return Ok(());
@@ -383,18 +377,12 @@ impl<C: Cluster> Volumes<C> {
         }
     }
 
-    /// Refuses limits that the cluster would store but not enforce.
-    pub(crate) async fn check_rates(&self, rates: &Rates) -> Result<(), VolumeError> {
-        if rates.limits_any() { self.require(Feature::RateLimits).await } else { Ok(()) }
-    }
-
     /// Makes a volume's mounts show or hide its snapshots.
     ///
     /// # Errors
-    /// [`VolumeError::NoVolume`], [`VolumeError::Invalid`] before the upgrade is finalized.
+    /// [`VolumeError::NoVolume`].
     pub async fn set_browsing(&self, name: &str, is_on: bool) -> Result<(), VolumeError> {
         let _lock = self.lock_volume(name).await?;
-        self.check_browsing(is_on).await?;
         loop {
             let mut facts = self.get(name).await?;
             let was_on = browsing::is_on(&facts.labels);
@@ -403,24 +391,6 @@ impl<C: Cluster> Volumes<C> {
                 return Ok(());
             }
         }
-    }
-
-    /// Refuses a switch that the cluster would store but not act on.
-    pub(crate) async fn check_browsing(&self, is_on: bool) -> Result<(), VolumeError> {
-        if is_on { self.require(Feature::Browsing).await } else { Ok(()) }
-    }
-
-    async fn require(&self, feature: Feature) -> Result<(), VolumeError> {
-        let level = self.cluster.level().await.map_err(|refusal| refusal.about(""))?;
-        level.require(feature).map_err(|error| VolumeError::Invalid { reason: error.to_string() })
-    }
-
-    /// Refuses a schedule that the cluster would store but not run.
-    async fn check_schedule(&self, schedule: &Schedule) -> Result<(), VolumeError> {
-        if schedule.is_empty() || self.cluster.is_finalized().await.map_err(|refusal| refusal.about(""))? {
-            return Ok(());
-        }
-        Err(VolumeError::Unfinalized)
     }
 
     /// Lists up to `count` volumes (0: all) in name order, starting after `after`, without other orchestrators'

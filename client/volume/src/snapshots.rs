@@ -57,8 +57,7 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
     /// orchestrator's snapshots of all volumes.
     ///
     /// # Errors
-    /// [`VolumeError::NoVolume`], [`VolumeError::SnapshotExists`], [`VolumeError::NotTaken`],
-    /// [`VolumeError::Unfinalized`].
+    /// [`VolumeError::NoVolume`], [`VolumeError::SnapshotExists`], [`VolumeError::NotTaken`].
     pub async fn take(&self, volume: &str, asked: &str) -> Result<Snapshot, VolumeError> {
         let name = volume_name(asked)?;
         let _lock = self.lock_name(&name).await?;

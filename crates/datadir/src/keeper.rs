@@ -21,7 +21,6 @@ use holdfast_wire::control::ControlMessage;
 use holdfast_wire::encryption::{Directories, Directory, DiskKeyRequest, KeyAction, Protection};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::kind::Kind;
-use holdfast_wire::level::Feature;
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -334,10 +333,9 @@ impl Keeper {
             let message = report.map(|report| AdminRequest::DiskKeys(DiskKeyRequest::Report(report.into())).encode());
             for (server, message) in servers.into_iter().filter_map(|server| Some((server, message.clone()?))) {
                 match server.build() {
-                    Some(build) if build.knows(Feature::DiskKeys) => {
+                    Some(_) => {
                         server.call_then(Kind::Admin as u16, message, Bytes::new(), REPORT_DEADLINE, drop);
                     }
-                    Some(_) => {}
                     // The first call connects.
                     None => server.call_then(Kind::Probe as u16, Bytes::new(), Bytes::new(), REPORT_DEADLINE, drop),
                 }

@@ -19,7 +19,6 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Bulletin, Certified, Holder, Phase, Report, Trust};
 use holdfast_wire::control::ControlMessage;
 use holdfast_wire::kind::Kind;
-use holdfast_wire::level::Feature;
 use holdfast_wire::retirement::KeyId;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -248,9 +247,9 @@ pub fn pause(trust: &Trust) -> Duration {
     }
 }
 
-/// Asks a metadata server, if it is connected and knows the request.
+/// Asks a metadata server, if it is connected .
 pub async fn ask(server: &Peer, request: AuthorityRequest) -> Option<AuthorityAnswer> {
-    server.build().filter(|build| build.knows(Feature::ServerSigning))?;
+    server.build()?;
     let message = AdminRequest::Authority(request).encode();
     match AdminAnswer::decode(&server.call(Kind::Admin as u16, message, Bytes::new(), DEADLINE).await.ok()?.message)
         .ok()?

@@ -215,7 +215,7 @@ impl Follower {
             Filter::All => Some(Interest::default()),
         };
         // Below level 6 the worker may be rolled back to one that has no stage, and would take an echo for a change.
-        let needs = if self.is_requested { Feature::ChangeFeeds } else { Feature::DefaultNotify };
+        let needs = (!self.is_requested).then_some(Feature::DefaultNotify);
         self.client.await_changes(self.progress.cursor, interest, needs, self.sender.clone());
     }
 
@@ -229,14 +229,6 @@ impl Follower {
                 self.ask();
             }
             Ok(Heard::Alone(time)) => self.on_alone(time),
-            Ok(Heard::Unsupported) if self.is_requested => {
-                tracing::warn!(
-                    notice = tracing::field::Empty,
-                    "the option notify has no effect until the cluster has feature level 5. Upgrade every server, then \
-                     run: holdfast admin upgrade finalize"
-                );
-                return false;
-            }
             Ok(Heard::Unsupported) => {}
             Err(_) => return false,
         }

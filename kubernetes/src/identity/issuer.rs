@@ -4,7 +4,7 @@
 use super::bootstrap::{Bootstrap, SHARED};
 use super::request::{Outcome, Plugins, condition, outcome};
 use crate::api::{self, Error, call};
-use holdfast_client::{Cluster, ClusterFile, has_credentials, list_credentials};
+use holdfast_client::{Cluster, ClusterFile, list_credentials};
 use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::signing_request;
 use holdfast_types::ShardId;
@@ -95,9 +95,6 @@ impl Issuer {
         let cluster = self.volumes.cluster();
         if cluster.status().await.map_err(|error| Error::Identity(error.to_string()))?.groups_total == 0 {
             return Err(Error::Identity("the pool is not formed yet".into()));
-        }
-        if !has_credentials(cluster, PATIENCE).await? {
-            return Ok(Err("holdfast admin upgrade finalize"));
         }
         // Any credential may ask for a certificate of its own, which comes with the authorities. Its key is dropped.
         let trial = Applicant::new().map_err(|error| Error::Identity(error.to_string()))?.application();

@@ -18,7 +18,6 @@ use holdfast_wire::browsing;
 use holdfast_wire::credential::{Caller, CredentialId, Role, Scope};
 use holdfast_wire::deletion::INLINE_LABEL;
 use holdfast_wire::end_reason::EndReason;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, Envelope, MetadataError, Request};
 use holdfast_wire::namespace::{Mutation, NamespaceError};
 use holdfast_wire::open::Access;
@@ -432,18 +431,14 @@ impl Door<'_> {
             return Ok(());
         }
         check_role(self.cluster, self.from, "a schedule", Roles::PROVISION)?;
-        self.has_schedules()?;
-        if schedule.has_times() {
-            self.cluster.machine.level().require(Feature::TimesOfDay)?;
-        }
-        Ok(())
+        self.has_schedules()
     }
 
     fn has_schedules(&self) -> Result<(), MetadataError> {
         if !self.cluster.is_ready_to_lead() || self.cluster.machine.groups.is_empty() {
-            return Err(not_yet("the feature level"));
+            return Err(not_yet("the pool"));
         }
-        Ok(self.cluster.machine.level().require(Feature::Schedules)?)
+        Ok(())
     }
 
     fn asks_about_schedules(&self, request: &ScheduleRequest) -> Result<(), MetadataError> {

@@ -22,7 +22,6 @@ use holdfast_wire::authority::Holder;
 use holdfast_wire::build::Build;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 pub use holdfast_wire::credential::Caller;
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope};
 use holdfast_wire::peer::PeerMessage;
 use std::sync::Arc;
@@ -329,8 +328,6 @@ pub enum Input {
         request: u64,
         /// The sender.
         from: Caller,
-        /// The highest protocol level that the sender speaks. It tells whether a mount asks before each change.
-        speaks: Level,
         /// The request.
         envelope: Envelope,
         /// When the caller stops waiting. Long polls are answered shortly before.
@@ -362,8 +359,6 @@ pub enum Input {
     },
     /// This server is about to stop and should transfer leadership as soon as possible.
     Leave,
-    /// A release that knows only the servers of shard 1 has asked this one for shard 0's leader.
-    OldCallerSeeksLeader,
     /// Free space on this server's disk crossed the threshold.
     Room {
         /// Whether space is now low.

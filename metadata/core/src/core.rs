@@ -20,11 +20,10 @@ use crate::departure::Departure;
 use crate::disk_space::DiskSpace;
 use crate::error::Fail;
 use crate::forwards::{Forwards, ShardRequest};
+use crate::gate::{self, Gate};
 use crate::handover::Handover;
 use crate::health::Overview;
 use crate::history::History;
-use crate::lead_claims::Claims;
-use crate::lost_census::LostCensus;
 use crate::machine::Machine;
 use crate::monitor::{self, Condition, Monitor, Sources};
 use crate::peers::{self, Addressing, Peers};
@@ -79,11 +78,11 @@ pub struct MetadataCore {
     forwards: Forwards,
     reports: Reports,
     reporter: Reporter,
-    census: LostCensus,
+    cluster_gate: Gate,
+    volumes_gate: Gate,
     peers: Peers,
     handover: Handover,
     departure: Option<Departure>,
-    claims: Claims,
     room: DiskSpace,
     space: Space,
     monitor: Monitor,
@@ -95,7 +94,6 @@ pub struct MetadataCore {
 struct Postponed {
     waiter: Waiter,
     from: Caller,
-    speaks: Level,
     envelope: Envelope,
 }
 
@@ -130,11 +128,11 @@ impl MetadataCore {
             screen: Screen::default(),
             reports: Reports::default(),
             reporter: Reporter::default(),
-            census: LostCensus::default(),
+            cluster_gate: Gate::default(),
+            volumes_gate: Gate::default(),
             peers: Peers::default(),
             handover: Handover::default(),
             departure: None,
-            claims: Claims::default(),
             room: DiskSpace::default(),
             space: Space::default(),
             out: Vec::new(),
@@ -146,13 +144,13 @@ impl MetadataCore {
         self.clock.advance(now);
         match input {
             Input::Tick { wall } => self.tick(wall),
-            Input::Request { request, from, speaks, envelope, deadline } => {
+            Input::Request { request, from, envelope, deadline } => {
                 self.replies.open(request, self.clock.now());
                 self.screen.open(request, from, &envelope.request);
                 if let (Caller::Storage(node), Request::HeartbeatV2 { .. }) = (from, &envelope.request) {
                     self.cluster_lead.overhear(node, self.clock.ticks());
                 }
-                self.request(Waiter { asker: Asker::Shell(request), deadline }, from, speaks, envelope);
+                self.request(Waiter { asker: Asker::Shell(request), deadline }, from, envelope);
             }
             Input::Cancelled { request } => {
                 self.replies.cancel(request);
@@ -161,10 +159,7 @@ impl MetadataCore {
             // The votes and acknowledgements of a server that cannot apply the log do not count.
             Input::Peer { from, .. } if self.builds.admit(Caller::Server(from), self.level()).is_err() => {}
             Input::Peer { from, message } => self.peer(from, message),
-            Input::Connected { from, build } => {
-                self.builds.connected(from, build);
-                self.admission.connected(from, build, self.level());
-            }
+            Input::Connected { from, build } => self.builds.connected(from, build),
             Input::HistoryPersisted => {
                 self.admission.persisted(Shards(&mut self.cluster, &mut self.volumes), &mut self.out)
             }
@@ -180,7 +175,6 @@ impl MetadataCore {
                 self.departure.get_or_insert(Departure::begin(self.clock.ticks()));
                 self.depart();
             }
-            Input::OldCallerSeeksLeader => self.claims.claim(&mut self.cluster, &self.volumes, self.clock.ticks()),
             Input::Paths { from, report } => self.cluster_lead.hear_paths(self.clock.ticks(), from, report),
             Input::Disks { from, reports } => {
                 self.monitor.hear_disks(from, reports, &self.cluster.machine, self.clock, &mut self.out);
@@ -350,6 +344,20 @@ impl MetadataCore {
         self.admission.waiting()
     }
 
+    /// What the operator must do, if the cluster serves nothing because its feature level is too low.
+    pub fn awaited_word(&self) -> Option<String> {
+        let has_replayed = self.cluster.leader().is_some() && self.cluster.is_current();
+        (has_replayed && self.is_cluster_closed()).then(|| gate::notice(&self.cluster.machine))
+    }
+
+    fn is_cluster_closed(&self) -> bool {
+        gate::holds_cluster(&self.cluster.machine)
+    }
+
+    fn is_volumes_closed(&self) -> bool {
+        gate::holds_volumes(&self.cluster.machine, &self.volumes.machine)
+    }
+
     /// Why the others could not spare a server yet, although this one runs. `None` once it has caught up.
     pub fn behind(&self) -> Option<String> {
         let shards = [(ShardId::CLUSTER, self.cluster.is_current()), (self.shard(), self.volumes.is_current())];
@@ -464,7 +472,10 @@ impl MetadataCore {
     fn drive(&mut self) -> bool {
         let before = self.progress();
         self.on_cluster(ClusterLead::drive);
-        self.on_volumes(VolumesLead::drive);
+        self.on_volumes(|_, cx| cx.follow_level());
+        if !self.is_volumes_closed() {
+            self.on_volumes(VolumesLead::drive);
+        }
         self.monitor.expired(self.cluster_lead.take_expired(), self.clock, &mut self.out);
         self.monitor.follow(&self.cluster, self.clock, &mut self.out);
         if self.cluster_lead.can_record(&self.cluster)
@@ -489,7 +500,9 @@ impl MetadataCore {
         self.cluster.tick(&mut self.out);
         self.volumes.tick(&mut self.out);
         self.on_cluster(ClusterLead::tick);
-        self.on_volumes(VolumesLead::tick);
+        if !self.is_volumes_closed() {
+            self.on_volumes(VolumesLead::tick);
+        }
         peers::drive_membership(
             &self.config,
             &self.cluster_lead,
@@ -501,8 +514,6 @@ impl MetadataCore {
         );
         self.deliver_locally();
         self.reports.tick(self.cluster.is_leader(), &self.volumes, tick);
-        self.census.tick(&self.volumes, self.cluster.machine.volumes.values().map(|row| row.record.id), tick);
-        self.reports.note_census(self.census.counts());
         self.peers.check_shard(&self.config, &self.cluster.machine, &mut self.out);
         self.on_cluster(ClusterLead::record_servers);
         if self.cluster.is_leader() {
@@ -511,7 +522,9 @@ impl MetadataCore {
             self.on_cluster(|lead, cx| lead.record_timeline(cx, volumes));
         }
         self.room.report(me, &self.cluster.machine, tick, &mut self.out);
-        if let Some(short) = self.room.flag_change(me, &self.volumes, tick) {
+        if !self.is_volumes_closed()
+            && let Some(short) = self.room.flag_change(me, &self.volumes, tick)
+        {
             self.on_volumes(|_, cx| cx.propose_own(Work::Room, VolumesCommand::Room { short }));
         }
         self.space.tick(&self.cluster.machine, self.cluster_lead.heard(), me, tick, &mut self.out);
@@ -531,7 +544,7 @@ impl MetadataCore {
         let shards = ShardFacts::new(&self.volumes, &self.reports, self.clock.ticks());
         let sources = Sources { cluster: &self.cluster, shards, room: &self.room, clock: self.clock };
         let mut seen = None;
-        if self.monitor.tick(condition, sources, &mut self.out) {
+        if self.monitor.tick(condition, sources, &mut self.out) && !self.is_cluster_closed() {
             self.on_cluster(|lead, cx| seen = Some(lead.observe(cx)));
         }
         if let Some(seen) = seen {
@@ -561,16 +574,16 @@ impl MetadataCore {
         if self.postponed.iter().all(|request| self.awaits_successor(request.envelope.shard)) {
             return;
         }
-        for Postponed { waiter, from, speaks, envelope } in std::mem::take(&mut self.postponed) {
-            self.request(waiter, from, speaks, envelope);
+        for Postponed { waiter, from, envelope } in std::mem::take(&mut self.postponed) {
+            self.request(waiter, from, envelope);
         }
         self.run();
     }
 
-    fn request(&mut self, waiter: Waiter, from: Caller, speaks: Level, mut envelope: Envelope) {
+    fn request(&mut self, waiter: Waiter, from: Caller, mut envelope: Envelope) {
         let shard = envelope.shard;
         if self.awaits_successor(shard) {
-            return self.postponed.push(Postponed { waiter, from, speaks, envelope });
+            return self.postponed.push(Postponed { waiter, from, envelope });
         }
         let admitted = self.admit(from, &mut envelope);
         // A storage node sends its heartbeats to every voter.
@@ -601,6 +614,9 @@ impl MetadataCore {
             shard == ShardId::CLUSTER,
             "admitted for its shard"
         );
+        if let Some(error) = gate::refusal(&self.cluster, &self.volumes.machine, &request) {
+            return self.refuse(waiter.asker, shard, error);
+        }
         if self.is_held(from, &request) {
             return self.refuse(waiter.asker, shard, doubts::refusal(&self.cluster.machine.timeline));
         }
@@ -619,7 +635,7 @@ impl MetadataCore {
                 &mut self.out,
             );
         }
-        let header = SessionHeader { session, sequence, answered_below, term, bypassed, speaks };
+        let header = SessionHeader { session, sequence, answered_below, term, bypassed };
         self.on_volumes(|lead, cx| lead.request(cx, waiter, header, request));
     }
 
@@ -736,6 +752,10 @@ impl MetadataCore {
     }
 
     fn cluster_events(&mut self, events: Vec<Event>) {
+        let is_closed = self.is_cluster_closed();
+        let mut events: Vec<_> =
+            events.into_iter().filter_map(|event| self.cluster_gate.pass(event, is_closed)).collect();
+        events.extend(self.cluster_gate.release(is_closed));
         for event in events {
             let changed = matches!(event, Event::Changed);
             self.on_cluster(|lead, cx| lead.event(cx, event));
@@ -746,6 +766,10 @@ impl MetadataCore {
     }
 
     fn volumes_events(&mut self, events: Vec<Event>) {
+        let is_closed = self.is_volumes_closed();
+        let mut events: Vec<_> =
+            events.into_iter().filter_map(|event| self.volumes_gate.pass(event, is_closed)).collect();
+        events.extend(self.volumes_gate.release(is_closed));
         for event in events {
             self.on_volumes(|lead, cx| lead.event(cx, event));
         }
@@ -812,12 +836,7 @@ impl MetadataCore {
     }
 
     fn forward_request(&mut self, asker: Asker, from: ServerId, envelope: Envelope) {
-        self.request(
-            Waiter { asker, deadline: self.clock.now() + FORWARD_TIMEOUT },
-            Caller::Server(from),
-            self.level(),
-            envelope,
-        );
+        self.request(Waiter { asker, deadline: self.clock.now() + FORWARD_TIMEOUT }, Caller::Server(from), envelope);
     }
 
     fn forward_answered(&mut self, id: u64, answer: &Answer) {

@@ -21,6 +21,7 @@ use crate::command::home;
 use crate::error::{Applied, Fail};
 use crate::logical::{Logical, being_purged};
 use crate::replica::describe;
+use crate::revisions::Revision;
 use crate::tables::blocks::{self, PageRow, PageSum};
 use crate::tables::cluster as cluster_rows;
 use crate::tables::deleted::{self, DeletedRow};
@@ -39,7 +40,6 @@ use holdfast_store::{KeyRange, View};
 use holdfast_types::{GroupId, GroupRange, InodeId, NodeId, SessionId, ShardId, VolumeId};
 use holdfast_wire::acl::{ACCESS, Acl, DEFAULT};
 use holdfast_wire::admin::StoragePlace;
-use holdfast_wire::level::Feature;
 use holdfast_wire::lock::{HeldLock, Lock, LockKind};
 use holdfast_wire::namespace::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
@@ -499,7 +499,7 @@ impl Namespace {
             }
         }
         let leases = all::<LeaseRow>(view, lease::LEASE)?;
-        let has_takings = all::<LevelRow>(view, level::LEVEL)?.iter().any(|(_, row)| row.0.has(Feature::Takings));
+        let has_takings = all::<LevelRow>(view, level::LEVEL)?.iter().any(|(_, row)| Revision::Takings.holds_at(row.0));
         for (key, LeaseRow { session, .. }) in &leases {
             let (volume, inode) = lease::place(key);
             let openers = self.openers.range((volume, inode, SessionId(0))..=(volume, inode, SessionId(u64::MAX)));

@@ -8,6 +8,7 @@
 //! * That stays true. Its inode number and generation were issued on that path, so no descendant issues them again.
 
 use crate::error::Applied;
+use crate::revisions::Revision;
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::purge::{self, Content, PurgeRow};
 use crate::tables::versions::{self, FamilyRow, MemberRow};
@@ -19,7 +20,6 @@ use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{Generation, InodeId, SnapshotNumber as Layer, VolumeId};
 use holdfast_wire::family::{Ancestry, Family, Readers};
 use holdfast_wire::inventory::StoredVersion;
-use holdfast_wire::level::Feature;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -151,7 +151,7 @@ fn queue_unless_used(txn: &mut Txn<'_>, readers: &Readers, leftover: &Leftover) 
 /// Purges an orphan that was just deleted from the snapshots that left it out, and from their clones. Feature level 3.
 pub(crate) fn on_orphan_deleted(txn: &mut Txn<'_>, volume: VolumeId, inode: InodeId, row: &InodeRow) -> Applied<()> {
     let Some(member) = txn.get::<MemberRow>(&versions::member(volume))? else { return Ok(()) };
-    if inode >= member.new_from || row.purge_end() == 0 || !txn.level()?.has(Feature::LeftoverPurges) {
+    if inode >= member.new_from || row.purge_end() == 0 || !Revision::LeftoverPurges.holds_at(txn.level()?) {
         return Ok(());
     }
     let Some(FamilyRow { family, .. }) = txn.get(&versions::family(member.family))? else { return Ok(()) };

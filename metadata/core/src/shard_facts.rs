@@ -61,7 +61,7 @@ impl<'a> ShardFacts<'a> {
     /// The number of a volume's files that a metadata restore has marked, if it has any.
     pub(crate) fn lost_files(self, id: VolumeId) -> Option<u64> {
         let Some(Fact::Count(count)) = self.get(id.shard(), Subject::LostFiles(id)) else {
-            return self.reports.census.get(&id).copied();
+            return None;
         };
         Some(count)
     }
@@ -116,8 +116,6 @@ pub(crate) struct Reports {
     unled: u64,
     /// The last leader of this server's own shard, and the tick at which it led.
     own_leader: Option<(ServerId, u64)>,
-    /// The numbers of lost files in this server's own shard, while that has no index of them.
-    census: BTreeMap<VolumeId, u64>,
 }
 
 /// The sum of one leader's reports.
@@ -138,10 +136,6 @@ impl Reports {
             self.shards.clear();
             self.unled = tick;
         }
-    }
-
-    pub(crate) fn note_census(&mut self, counts: BTreeMap<VolumeId, u64>) {
-        self.census = counts;
     }
 
     /// Takes a report from a server of `shard`.

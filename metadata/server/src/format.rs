@@ -80,10 +80,10 @@ mod tests {
         assert_eq!(identity(), "format 11 cluster c metadata 1 life 07\n");
         // What a crash before the rename leaves.
         std::fs::write(data.path().join("IDENTITY.new"), "format 12 clu").unwrap();
-        migrate(data.path(), Level::V2).unwrap();
+        migrate(data.path(), Level(2)).unwrap();
         migrate(data.path(), Level::V1).unwrap();
         assert_eq!(identity(), "format 12 cluster c metadata 1 life 07\n");
-        migrate(data.path(), Level::V3).unwrap();
+        migrate(data.path(), Level(3)).unwrap();
         assert_eq!(identity(), "format 13 cluster c metadata 1 life 07\n");
     }
 }

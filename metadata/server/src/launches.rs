@@ -13,7 +13,6 @@ use holdfast_wire::codec;
 use holdfast_wire::control::ControlMessage;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::launch::Launched;
-use holdfast_wire::level::Feature;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -134,7 +133,7 @@ impl Launches {
 
     /// Returns whether the server has taken the whole list.
     async fn tell(&self, server: &Peer) -> bool {
-        if !server.build().is_some_and(|build| build.knows(Feature::Launches)) {
+        if server.build().is_none() {
             return false;
         }
         for launches in self.all().chunks(LAUNCHES_PER_MESSAGE) {

@@ -10,7 +10,6 @@ mod authority;
 pub mod backup;
 mod check;
 mod cluster_metrics;
-mod compat;
 pub mod config;
 pub mod copy;
 mod directories;

@@ -13,7 +13,6 @@
 //!   share a packet. To Raft that is a network delay.
 //! * A panic in the loop leaves the core's state unknown. The node is then dead, and the server stops.
 
-use crate::compat;
 use crate::failure::Halt;
 use crate::idle::{Activity, Part, Plan};
 use crate::log_writer::Job;
@@ -29,7 +28,9 @@ use holdfast_rpc::{Link, Peer, Responder, Timer, TraceContext};
 use holdfast_types::{LogIndex, ServerId, ShardId, Timestamp};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerStatus};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest};
+use holdfast_wire::build::Build;
 use holdfast_wire::codec;
+use holdfast_wire::compat::result_for;
 use holdfast_wire::control::ControlMessage;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
@@ -175,6 +176,8 @@ struct Machine {
     metrics: Arc<Metrics>,
     timings: RequestTimings,
     rebuilds: RebuildLog,
+    /// The log has said how the operator raises a feature level that is too low.
+    has_asked_for_word: bool,
     mounts: Arc<Mounts>,
     /// The halts so far.
     halts: watch::Sender<Vec<Halt>>,
@@ -231,6 +234,7 @@ impl Node {
             metrics,
             timings,
             rebuilds: RebuildLog::default(),
+            has_asked_for_word: false,
             mounts: Arc::default(),
             halts: halted,
             expelled: None,
@@ -438,19 +442,12 @@ impl Machine {
                 {
                     self.mounts.renewed(envelope.session, respond.link().id(), respond.link().build());
                 }
-                if let Some(refusal) = compat::partial_answer(&respond.link().build(), &envelope.request, &self.core) {
-                    return respond.send(refusal.encode(), bytes::Bytes::new());
-                }
-                if compat::may_miss_leader(&respond.link().build(), envelope.shard, &self.core) {
-                    self.take(Arrival::Input(Input::OldCallerSeeksLeader));
-                }
                 let request = self.next_request;
                 self.next_request += 1;
-                let speaks = respond.link().build().highest;
                 self.waiting.insert(request, respond);
                 trigger = self.timings.taken(request, &envelope, arrived, trace);
                 let left = deadline.saturating_duration_since(std::time::Instant::now());
-                Input::Request { request, from, speaks, envelope: *envelope, deadline: now() + left }
+                Input::Request { request, from, envelope: *envelope, deadline: now() + left }
             }
             Arrival::Admin(from, request, respond, desk) => {
                 let permit = self.core.permit(from, &request, &mut self.effects);
@@ -511,6 +508,12 @@ impl Machine {
         let rebuild = self.core.rebuild_status();
         self.metrics.rebuilds(rebuild.as_ref());
         self.rebuilds.look(std::time::Instant::now(), rebuild.as_ref());
+        if !self.has_asked_for_word
+            && let Some(notice) = self.core.awaited_word()
+        {
+            self.has_asked_for_word = true;
+            tracing::warn!("{notice}");
+        }
     }
 
     fn drop_cancelled(&mut self) {
@@ -574,8 +577,8 @@ impl Machine {
                     let error = answer.result.as_ref().err();
                     if let Some(respond) = self.waiting.remove(&request) {
                         let delay = answered.as_ref().map(Answered::delay);
-                        let message = compat::encode_answer(&respond.link().build(), &answer);
-                        let payload = referral_for(&respond, &answer, &workers.peers).unwrap_or_default();
+                        let message = encode_for(&respond.link().build(), &answer);
+                        let payload = referral_for(&answer, &workers.peers).unwrap_or_default();
                         respond.send_timed(message, payload, delay);
                     }
                     if let Some(error) = error {
@@ -602,9 +605,17 @@ impl Machine {
     }
 }
 
+/// Encodes an answer in a form that the caller can decode.
+fn encode_for(caller: &Build, answer: &Answer) -> bytes::Bytes {
+    match result_for(caller, &answer.result) {
+        Some(result) => Answer { result, ..answer.clone() }.encode(),
+        None => answer.encode(),
+    }
+}
+
 /// The payload that tells a caller where the leader is, if the answer names one.
-fn referral_for(caller: &Responder, answer: &Answer, peers: &Peers) -> Option<bytes::Bytes> {
-    let leader = Referral::subject(answer).filter(|_| compat::takes_referrals(&caller.link().build()))?;
+fn referral_for(answer: &Answer, peers: &Peers) -> Option<bytes::Bytes> {
+    let leader = Referral::subject(answer)?;
     Some(codec::encode(&peers.referral_to(leader)?))
 }
 

@@ -1,6 +1,5 @@
 //! Connections to the other metadata servers, and to storage nodes for chunk deletes and truncations.
 
-use crate::compat;
 use bytes::Bytes;
 use holdfast_metadata_core::{ChunkFailure, Input};
 use holdfast_rpc::chunks::{self, Caller, Outgoing};
@@ -147,7 +146,7 @@ impl Peers {
         {
             tracing::debug!(%to, error, "a removed metadata server is unreachable");
         }
-        if let Some(peer) = self.servers.get(&to).filter(|peer| compat::may_send(peer.build(), message))
+        if let Some(peer) = self.servers.get(&to)
             && let Err(error) = peer.cast_traced(Kind::Peer as u16, codec::encode(message), Bytes::new(), header)
         {
             tracing::trace!(%to, %error, "message to peer dropped");

@@ -4,7 +4,6 @@
 
 use crate::authority::Keeper;
 use crate::check::Checks;
-use crate::compat;
 use crate::directories::Register;
 use crate::launches::Launches;
 use crate::metrics::Metrics;
@@ -113,9 +112,6 @@ impl Desk for Parts {
     }
 
     fn serve(&self, core: &MetadataCore, from: Caller, request: AdminRequest, respond: Responder) {
-        if let Some(reason) = compat::refusal(&respond.link().build(), &request, core) {
-            return respond.send(AdminAnswer::Refused(reason.into()).encode(), bytes::Bytes::new());
-        }
         let _runtime = self.runtime.enter();
         let answer = match request {
             AdminRequest::ServerStatus => AdminAnswer::Server(node::status(core)),

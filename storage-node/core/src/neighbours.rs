@@ -14,7 +14,6 @@ use crate::slice::Slices;
 use bytes::Bytes;
 use holdfast_wire::disk_use::DiskUse;
 use holdfast_wire::group::GroupBody;
-use holdfast_wire::level::Feature;
 use std::collections::BTreeSet;
 
 /// Resumes the groups whose turn has come, and announces the use of this node's disks. Runs after every input.
@@ -52,9 +51,6 @@ fn relay(ctx: &mut Ctx<'_>, (node, disk): Place, report: DiskUse) {
 
 /// Sends one report to each node that leads a group of this slice on the disk.
 fn tell_primaries(replicas: &mut Replicas, ctx: &mut Ctx<'_>, disk: Place, report: &DiskUse) {
-    if !ctx.has(Feature::DiskUse) {
-        return;
-    }
     let mut told = BTreeSet::new();
     for group in replicas.current.values_mut().filter(|group| place_of(group.base.me) == disk) {
         let primary = group.base.view.primary;

@@ -31,7 +31,6 @@ use holdfast_wire::credential::{Caller, MapAccess, Operators};
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
 use holdfast_wire::group::{GroupBody, GroupMessage};
-use holdfast_wire::level::Feature;
 use holdfast_wire::loss::KeptReplicas;
 use holdfast_wire::map::{ClusterMap, MapUpdate, View};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
@@ -153,12 +152,10 @@ impl StorageCore {
         self.acknowledged
     }
 
-    /// What keeps this slice from acknowledging its map. `None` while a replica is halted, or if the leader may not
-    /// understand it.
+    /// What keeps this slice from acknowledging its map. `None` while a replica is halted.
     pub fn open_fences(&self) -> Option<OpenFences> {
         let volumes = self.node_state.fences.keys().map(|fence| fence.volume).collect();
-        let is_known = self.map.level().has(Feature::OpenFences) && self.node_state.halted.is_empty();
-        is_known.then_some(OpenFences { map: self.map.version, volumes })
+        self.node_state.halted.is_empty().then_some(OpenFences { map: self.map.version, volumes })
     }
 
     /// The volumes whose rate limits this slice needs.

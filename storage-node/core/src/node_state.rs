@@ -138,9 +138,12 @@ pub(crate) struct Ctx<'a> {
 impl Ctx<'_> {
     /// Whether the cluster's feature level allows a feature.
     pub(crate) fn has(&self, feature: Feature) -> bool {
-        let is_withheld = self.config.bugs.has(InjectedBug::LostBlockStopsResync)
-            && matches!(feature, Feature::LostBlocks | Feature::Salvage);
-        self.map.level().has(feature) && !is_withheld
+        self.map.level().has(feature)
+    }
+
+    /// False only in a test that has injected the bug.
+    pub(crate) fn handles_lost_blocks(&self) -> bool {
+        !self.config.bugs.has(InjectedBug::LostBlockStopsResync)
     }
 
     /// A group serves only with this many members in sync. If that is less than a majority, it accepts no client's

@@ -5,10 +5,9 @@ use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::{ChunkKey, GroupId, InjectedBug, MapVersion, SessionId, ShardId, SnapshotNumber, check};
-use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal, Tracking};
+use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::copy::COPY_BYTES_MAX;
 use holdfast_wire::credential::Caller;
-use holdfast_wire::level::Feature;
 use holdfast_wire::patch;
 
 /// Checks the map version, session, volume, bounds and rate caps.
@@ -43,14 +42,6 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
     if !request.session.is_service() && ctx.map.unmarked.contains(&(request.op.volume().shard(), request.group)) {
         return Err(Refusal::NotServing { reason: "the data that the group has lost is being marked".into() });
     }
-    let lacks_level = (matches!(request.op, ChunkOp::Patch { .. }) && !ctx.has(Feature::Patches))
-        || (matches!(request.op, ChunkOp::ReadUnless { .. }) && !ctx.has(Feature::DiskCaches))
-        || (request.tracking == Tracking::Overwrite && !ctx.has(Feature::TrackedOverwrites));
-    if lacks_level {
-        // The client may have learned of the level first. A final refusal would lose its acknowledged writes.
-        ctx.want_map(have.next());
-        return Err(Refusal::OldMap { have });
-    }
     let groups = ctx.map.formed();
     let here = |chunk: ChunkKey| {
         chunk.born.0 == 0
@@ -67,14 +58,12 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
         ChunkOp::Copy { chunk, offset, source, source_offset, length } => {
             let is_within = [*offset, *source_offset].iter().all(|start| within_chunk(*start, u64::from(*length)));
             let is_bounded = is_within && (1..=COPY_BYTES_MAX).contains(length) && payload.is_empty();
-            ctx.has(Feature::Copies) && here(*chunk) && source.volume == chunk.volume && is_bounded
+            here(*chunk) && source.volume == chunk.volume && is_bounded
         }
-        ChunkOp::MarkLost { chunk, marks } => {
-            ctx.has(Feature::GivenUpBlocks) && here(chunk.at(SnapshotNumber(0))) && marks.is_valid()
-        }
+        ChunkOp::MarkLost { chunk, marks } => here(chunk.at(SnapshotNumber(0))) && marks.is_valid(),
         ChunkOp::TakeBack { chunk, offset, .. } => {
             let is_aligned = u64::from(*offset).is_multiple_of(BLOCK_BYTES);
-            ctx.has(Feature::TakingBack) && here(chunk.at(SnapshotNumber(0))) && is_aligned
+            here(chunk.at(SnapshotNumber(0))) && is_aligned
         }
         ChunkOp::Delete { .. } | ChunkOp::DeleteVolume { .. } => true,
         ChunkOp::Survey { range } | ChunkOp::Collect { range } | ChunkOp::List { range } => {
@@ -89,10 +78,8 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
     if !sound {
         return Err(Refusal::Malformed);
     }
-    let Some(grant) = ctx.map.session(request.session).filter(|_| ctx.has(Feature::RateLimits)) else { return Ok(()) };
-    if ctx.has(Feature::Audits) {
-        ctx.node_state.audits.admit(grant.volume, &request.op, payload.len())?;
-    }
+    let Some(grant) = ctx.map.session(request.session) else { return Ok(()) };
+    ctx.node_state.audits.admit(grant.volume, &request.op, payload.len())?;
     ctx.node_state.served.admit(&mut ctx.node_state.shared, grant.volume, request, payload.len(), ctx.now)
 }
 

@@ -3,7 +3,6 @@
 //! A leader that freezes answers nothing. Once another server has answered in a later term, all requests that still wait
 //! elsewhere move to it. The copies that go to all voters find that server.
 
-use crate::compat;
 use crate::config::MetadataServer;
 use crate::kept::servers::ServersFile;
 use bytes::Bytes;
@@ -140,8 +139,7 @@ impl Control {
                 self.leader.store(at, Ordering::Relaxed);
                 return Err(MetadataError::Unavailable { reason });
             }
-            let request = compat::request_for(&servers[at].1, request.clone());
-            let message = Envelope::outside(ShardId::CLUSTER, request).encode();
+            let message = Envelope::outside(ShardId::CLUSTER, request.clone()).encode();
             let call = servers[at].1.call(Kind::Metadata as u16, message, Bytes::new(), left.min(patience));
             let result = tokio::select! {
                 biased;
@@ -166,7 +164,7 @@ impl Control {
                     Ok(answer) => {
                         self.leader.store(at, Ordering::Relaxed);
                         self.note_leader(servers[at].0, &answer);
-                        return answer.result.map(compat::current_response);
+                        return answer.result;
                     }
                     Err(error) => return Err(MetadataError::Unavailable { reason: error.to_string() }),
                 },
@@ -190,7 +188,7 @@ impl Control {
         let servers = self.known();
         let first = self.leader.load(Ordering::Relaxed) % servers.len();
         for (_, (id, peer)) in servers.into_iter().enumerate().filter(|(at, _)| *at != first) {
-            let message = Envelope::outside(ShardId::CLUSTER, compat::request_for(&peer, request.clone())).encode();
+            let message = Envelope::outside(ShardId::CLUSTER, request.clone()).encode();
             let control = Arc::downgrade(self);
             peer.call_then(Kind::Metadata as u16, message, Bytes::new(), REPORT_DEADLINE, move |response| {
                 let answer = response.ok().and_then(|response| Answer::decode(&response.message).ok());
@@ -214,10 +212,10 @@ impl Control {
         });
     }
 
-    /// Sends a report to each connected server that understands it, without waiting for answers.
+    /// Sends a report to each connected server , without waiting for answers.
     pub fn tell(&self, report: &AdminRequest) {
         for (_, peer) in self.known() {
-            if compat::takes_reports(&peer) {
+            if peer.build().is_some() {
                 peer.call_then(Kind::Admin as u16, report.encode(), Bytes::new(), REPORT_DEADLINE, drop);
             }
         }
@@ -226,7 +224,7 @@ impl Control {
     /// Like `tell`, but waits for the answers, so that the process can exit afterwards.
     pub async fn tell_and_wait(&self, report: &AdminRequest) {
         for (_, peer) in self.known() {
-            if compat::takes_reports(&peer)
+            if peer.build().is_some()
                 && let Err(error) = peer.call(Kind::Admin as u16, report.encode(), Bytes::new(), REPORT_DEADLINE).await
             {
                 tracing::debug!(%error, "report not delivered");

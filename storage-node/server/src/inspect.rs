@@ -6,7 +6,6 @@
 
 use crate::audit::Audit;
 use crate::chunk_store::Reader;
-use crate::compat;
 use crate::config::Config;
 use crate::disk::Disk;
 use crate::kept::map::MapFile;
@@ -20,6 +19,8 @@ use holdfast_storage_core::local::{ChunkSummary, KeyRange, LocalCommand, LocalEr
 use holdfast_storage_core::{Input, NotPermitted};
 use holdfast_types::{ChunkKey, DiskId, GroupId, Incarnation, MemberId, NodeId, OpNumber};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, DamagedChunk};
+use holdfast_wire::build::Build;
+use holdfast_wire::compat::without_later_fields;
 use holdfast_wire::control::ControlMessage;
 use holdfast_wire::credential::Caller;
 use holdfast_wire::encryption::DiskKeyRequest;
@@ -145,7 +146,7 @@ impl Inspector {
                 self.runtime.spawn_blocking(move || {
                     let _guard = inspector.one_at_a_time.lock();
                     if !respond.cancelled() {
-                        let answer = compat::answer_for(&respond.link().build(), inspector.answer(&request));
+                        let answer = answer_for(&respond.link().build(), inspector.answer(&request));
                         send(&answer, respond);
                     }
                 });
@@ -302,4 +303,14 @@ fn list(
         facts.push((ChunkFacts { chunk, length, digest, damaged }, number));
     }
     Ok(facts)
+}
+
+/// An answer in the form that a tool can decode.
+fn answer_for(tool: &Build, mut answer: AdminAnswer) -> AdminAnswer {
+    if let AdminAnswer::Node(held) = &mut answer
+        && let Some(known) = without_later_fields(tool, &held.map)
+    {
+        held.map = known;
+    }
+    answer
 }

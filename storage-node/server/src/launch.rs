@@ -8,7 +8,6 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::control::ControlMessage;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::launch::Launched;
-use holdfast_wire::level::Feature;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -51,7 +50,7 @@ async fn deliver(control: &Control, message: &Bytes) {
 }
 
 async fn is_taken_by(server: &Peer, message: &Bytes) -> bool {
-    if !server.build().is_some_and(|build| build.knows(Feature::Launches)) {
+    if server.build().is_none() {
         return false;
     }
     let response = server.call(Kind::Admin as u16, message.clone(), Bytes::new(), DEADLINE).await;

@@ -15,7 +15,6 @@ mod audit;
 mod blank;
 mod clock;
 mod closer;
-mod compat;
 mod control;
 mod disk;
 mod error;

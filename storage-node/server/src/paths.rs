@@ -5,7 +5,6 @@ use crate::owner::Owner;
 use holdfast_rpc::{Identity, PROBE_PAUSE, Prober};
 use holdfast_types::NodeId;
 use holdfast_wire::admin::AdminRequest;
-use holdfast_wire::level::Feature;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::reach::PathTimes;
 use std::sync::Arc;
@@ -22,9 +21,7 @@ pub(crate) async fn run(identity: Identity, owner: Arc<Owner>, control: Arc<Cont
         tokio::time::sleep_until(holdfast_rpc::next_beat(PROBE_PAUSE)).await;
         let report = prober.round(owner.look(|core| targets(core.map(), me))).await;
         control.tell(&AdminRequest::ReportPaths(report));
-        if owner.look(|core| core.map().level().has(Feature::PathTimes)) {
-            times.send_replace(prober.times());
-        }
+        times.send_replace(prober.times());
     }
 }
 

@@ -246,6 +246,20 @@ pub(crate) async fn take_map(
     owner: &Weak<impl Inlet + ?Sized>,
     result: Result<Response, MetadataError>,
 ) -> bool {
+    if let Ok(Response::Map(update) | Response::MapV2(update, _) | Response::MapWithRevocations(update, ..)) = &result
+        && let MapUpdate::Full(map) = update
+        && map.is_too_old()
+    {
+        static WARNED: std::sync::Once = std::sync::Once::new();
+        WARNED.call_once(|| {
+            tracing::warn!(
+                "the cluster is at feature level {}, so this node serves nothing until you run: holdfast admin upgrade \
+                 finalize",
+                map.level()
+            );
+        });
+        return false;
+    }
     let input = match result {
         Ok(Response::Map(update)) => Input::Map(update),
         Ok(Response::MapV2(update, access)) => {

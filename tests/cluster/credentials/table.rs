@@ -90,7 +90,7 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ),
         ("a", Request::RemoveServer { server }),
         ("a", Request::PlaceStorage { node, place: StoragePlace::Draining }),
-        ("a", Request::RaiseLevel { to: Level::V2 }),
+        ("a", Request::RaiseLevel { to: Level(2) }),
         ("a", Request::RecoverGroups { risk: Risk::DataLoss }),
         ("a", Request::AbandonShard { server }),
         ("a", Request::Hosts(holdfast_wire::hosts::HostRequest::Heard { host: None })),

@@ -93,7 +93,7 @@ impl Sim {
             if server != process.control.leader {
                 process.control.copies.insert(call, (server, now + PATIENCE));
                 let to = self.servers[server].actor;
-                let request = self.upgrade.request_between(actor, to, request.clone());
+                let request = request.clone();
                 let envelope = Box::new(Envelope::outside(ShardId::CLUSTER, request));
                 self.send(actor, to, Body::Ask { call, envelope, patience: PATIENCE });
             }
@@ -139,7 +139,7 @@ impl Sim {
         question.call = Some(call);
         let patience = left.min(question.patience);
         let (attempt, to) = (question.attempt, self.servers[question.server].actor);
-        let request = self.upgrade.request_between(actor, to, question.request.clone());
+        let request = question.request.clone();
         let envelope = Box::new(Envelope::outside(ShardId::CLUSTER, request));
         self.send(actor, to, Body::Ask { call, envelope, patience });
         self.after_local(actor, patience, Local::AskPatience { id, attempt });
@@ -182,7 +182,7 @@ impl Sim {
         }
         process.control.leader = server;
         self.note_leader(at, server, &answer);
-        self.answered(at, id, answer.result.map(holdfast_wire::compat::current_response));
+        self.answered(at, id, answer.result);
     }
 
     pub(super) fn control_broken(&mut self, at: usize, peer: Actor) {

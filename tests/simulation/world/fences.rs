@@ -8,7 +8,6 @@ use holdfast_client_core::Reply;
 use holdfast_metadata_core::{Caller, Input};
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
 use holdfast_types::{InstanceGeneration, SessionId, ShardId};
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Envelope, Request};
 use std::time::Duration;
 
@@ -24,10 +23,7 @@ impl Sim {
         let name = ADMIN + self.next_call();
         let envelope = Envelope::outside(shard, request);
         let deadline = self.world.local_now(self.servers[leader].actor) + Duration::from_secs(30);
-        self.server_input(
-            leader,
-            Input::Request { request: name, from: Caller::Admin, speaks: Level::NEWEST, envelope, deadline },
-        );
+        self.server_input(leader, Input::Request { request: name, from: Caller::Admin, envelope, deadline });
     }
 
     /// The session of a client's mount.

@@ -499,9 +499,8 @@ impl Sim {
 
     fn deliver(&mut self, from: Actor, to: Actor, body: Body) {
         if let Some(at) = self.server_of(to) {
-            if self.shake_hands(at, from, &body) {
-                self.server_message(at, from, body);
-            }
+            self.shake_hands(at, from);
+            self.server_message(at, from, body);
         } else if let Some(at) = self.node_of(to) {
             self.node_message(at, from, body);
         } else if let Some(at) = self.client_of(to) {

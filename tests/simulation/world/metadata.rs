@@ -30,7 +30,6 @@ use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::history::TimelinePoint;
 use holdfast_wire::history::Trust;
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Heartbeat, Request, Response};
 use holdfast_wire::peer::PeerMessage;
 use std::collections::{BTreeMap, VecDeque};
@@ -205,8 +204,6 @@ impl Sim {
         let mirror =
             [&cluster, &volumes].map(|shard| shard.entries.iter().map(|e| (e.at.index.0, e.clone())).collect());
         let build = self.upgrade.build_of(server.actor);
-        // Release 0.1 neither compares nor reports histories.
-        let history_not_compared = server.trusting || !build.speaks(Level::V2);
         let config = Config {
             build,
             shard: server.shards()[1],
@@ -217,7 +214,7 @@ impl Sim {
             first_volume: self.setup.first_volume.into(),
             limits: self.setup.metadata_limits.clone(),
             bugs: InjectedBugs::of(
-                self.setup.bug.into_iter().chain(history_not_compared.then_some(InjectedBug::HistoryNotCompared)),
+                self.setup.bug.into_iter().chain(server.trusting.then_some(InjectedBug::HistoryNotCompared)),
             ),
             ..Config::new(
                 server.id,
@@ -490,10 +487,7 @@ impl Sim {
                 }
                 process.requests.insert(request, (from, call));
                 let deadline = now + patience;
-                self.server_input(
-                    at,
-                    Input::Request { request, from: caller, speaks: Level::NEWEST, envelope: *envelope, deadline },
-                );
+                self.server_input(at, Input::Request { request, from: caller, envelope: *envelope, deadline });
             }
             Body::Cancel { call } => {
                 let Some(process) = &mut self.servers[at].process else { return };

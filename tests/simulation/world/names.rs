@@ -471,8 +471,8 @@ impl Names {
             }
             VolumesEntry::RaiseLevel(to) => {
                 self.level_2 = true;
-                self.level_3 |= *to >= Level::V3;
-                self.level_4 |= *to >= Level::V4;
+                self.level_3 |= *to >= Level(3);
+                self.level_4 |= *to >= Level(4);
                 self.level_5 |= *to >= Level::V5;
                 self.level_6 |= *to >= Level::V6;
             }

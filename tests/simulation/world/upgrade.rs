@@ -4,7 +4,6 @@
 //! An old server is this build's core, announcing only the levels of a release. That models the release only if
 //! it can read everything that is committed before finalizing, so the run checks that too.
 
-use super::net::Body;
 use super::{Local, Sim};
 use holdfast_journal::memory::Loss;
 use holdfast_metadata_core::compat::{release_reads_entry, release_reads_row};
@@ -46,11 +45,6 @@ impl Upgrade {
         self.release.filter(|_| self.old.contains(&actor)).unwrap_or(Build::THIS)
     }
 
-    /// Converts a request to the form that both ends support.
-    pub(super) fn request_between(&self, from: Actor, to: Actor, request: Request) -> Request {
-        holdfast_wire::compat::request_for(&self.build_of(from).min(self.build_of(to)), request)
-    }
-
     pub(super) fn server_starts(&mut self, server: Actor) {
         self.announced.retain(|(at, _), _| *at != server);
     }
@@ -89,20 +83,17 @@ impl Sim {
             .all(|server| server.process.as_ref().is_some_and(|process| process.core.level() == Level::NEWEST))
     }
 
-    /// The handshake before a message to a metadata server. Returns whether that server's build knows the message.
-    pub(super) fn shake_hands(&mut self, at: usize, from: Actor, body: &Body) -> bool {
+    /// The handshake before a message to a metadata server.
+    pub(super) fn shake_hands(&mut self, at: usize, from: Actor) {
         let (server, build) = (self.servers[at].actor, self.upgrade.build_of(from));
         let caller = match (self.server_of(from), self.node_of(from)) {
             (Some(peer), _) => Caller::Server(self.servers[peer].id),
             (None, Some(node)) => Caller::Storage(NodeId(node as u64 + 1)),
-            (None, None) => return true,
+            (None, None) => return,
         };
         if self.upgrade.release.is_some() && self.upgrade.announced.insert((server, from), build) != Some(build) {
             self.server_input(at, Input::Connected { from: caller, build });
         }
-        let is_new =
-            matches!(body, Body::Ask { envelope, .. } if matches!(envelope.request, Request::HeartbeatV2 { .. }));
-        !is_new || self.upgrade.build_of(server).speaks(Level::V2)
     }
 
     /// One step of the operator, who begins once the pool is formed.
@@ -174,24 +165,20 @@ impl Sim {
         let request = u64::MAX - self.upgrade.attempts;
         let envelope = Envelope::outside(ShardId::CLUSTER, Request::RaiseLevel { to: Level::NEWEST });
         let deadline = self.world.local_now(leader) + PATIENCE;
-        self.server_input(
-            at,
-            Input::Request { request, from: Caller::Admin, speaks: Level::NEWEST, envelope, deadline },
-        );
+        self.server_input(at, Input::Request { request, from: Caller::Admin, envelope, deadline });
     }
 
     /// Checks that the previous release can read all entries and rows. Also fails if the level was raised too early.
     fn check_release_reads_all(&self) -> Result<(), String> {
-        let release = self.upgrade.release.expect("only an upgrade is finalized").highest;
         for (shard, truth) in self.truth.iter().enumerate() {
             let mut commands = truth.entries.values().map(|committed| &committed.entry).filter(|entry| entry.kind == 0);
-            if let Some(entry) = commands.find(|entry| !release_reads_entry(release, &entry.data)) {
+            if let Some(entry) = commands.find(|entry| !release_reads_entry(&entry.data)) {
                 return Err(format!("shard {shard} committed {entry:?} before finalizing: the release cannot read it"));
             }
         }
         let tables = self.servers.iter().flat_map(|server| &server.tables);
         let mut rows = tables.flat_map(|table| table.range(KeyRange::prefix(Vec::<u8>::new())).flatten());
-        match rows.find(|(key, _)| !release_reads_row(release, key)) {
+        match rows.find(|(key, _)| !release_reads_row(key)) {
             Some(row) => Err(format!("{row:?} was written before finalizing: the release cannot read it")),
             None => Ok(()),
         }

@@ -13,7 +13,7 @@ pub(crate) use steps::Step;
 use crate::common::PROBE_TIMEOUT;
 use crate::in_pods;
 use holdfast_args::terminal::shell::quote;
-use holdfast_client::{Cluster, ClusterFile, Member};
+use holdfast_client::{Cluster, ClusterFile};
 use holdfast_metadata_server::health::{Code, disk_subject};
 use holdfast_setup::layout;
 use holdfast_setup::pods::{self, Pods};
@@ -22,7 +22,6 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace
 use holdfast_wire::authority::Holder;
 use holdfast_wire::health::Finding;
 use holdfast_wire::launch::{Launch, Launched};
-use holdfast_wire::level::Feature;
 use runner::Runner;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -146,10 +145,6 @@ async fn launches(cluster: &Cluster, asked: &[ServerId], servers: &[Holder]) -> 
 }
 
 async fn known_to(cluster: Cluster, id: ServerId, servers: Vec<Holder>) -> Vec<Launched> {
-    let build = cluster.build_of(&Member::Metadata(id), PROBE_TIMEOUT).await;
-    if !build.is_some_and(|build| build.knows(Feature::Launches)) {
-        return Vec::new();
-    }
     match cluster.ask_server(id, AdminRequest::Launches(servers), PROBE_TIMEOUT).await {
         Some(AdminAnswer::Launches(launches)) => launches,
         _ => Vec::new(),

@@ -12,7 +12,7 @@ use crate::common::{SERVER_TIMEOUT, ask_map, unexpected_response};
 use crate::lost::{self, Cause, GivenUpPages, LostFile};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use holdfast_client::{Cluster, Member};
+use holdfast_client::Cluster;
 use holdfast_metadata_server::health::disk_subject;
 use holdfast_storage_server::offers::{self, Marked, Offer};
 use holdfast_types::limits::BLOCK_BYTES;
@@ -20,7 +20,6 @@ use holdfast_types::{ChunkKey, ClusterId, GroupId, MemberId, NodeId, VolumeId, e
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, DamagedChunk};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use holdfast_wire::family::Readers;
-use holdfast_wire::level::Feature;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Request, Response};
 use serde_json::{Value, json};
@@ -52,7 +51,6 @@ pub(crate) async fn take_back(
     key: Option<&holdfast_datadir::Encryption>,
 ) -> Result<(Value, String)> {
     let map = ask_map(cluster).await?;
-    map.level().require(Feature::TakingBack)?;
     let disks = disks.iter().map(|path| source::open(path, id, key)).collect::<Result<Vec<_>>>()?;
     let unused: Vec<_> = disks.iter().flat_map(Source::of_unused).collect();
     for node in map.nodes.values().filter(|node| !node.alive) {
@@ -106,11 +104,7 @@ pub async fn kept(cluster: &Cluster, map: &ClusterMap) -> Result<Replicas> {
 async fn ask_primaries(cluster: &Cluster, map: &ClusterMap, request: &AdminRequest) -> Result<Replicas> {
     let mut all = Replicas::new();
     let primaries: BTreeSet<NodeId> = map.groups().map(|(_, view)| view.primary.node).collect();
-    for node in primaries.into_iter().filter(|node| is_up(map, *node) && map.level().has(Feature::GivenUpBlocks)) {
-        let member = Member::Storage(node, map.nodes[&node].address.clone());
-        if cluster.build_of(&member, SERVER_TIMEOUT).await.is_some_and(|build| !build.knows(Feature::TakingBack)) {
-            continue;
-        }
+    for node in primaries.into_iter().filter(|node| is_up(map, *node)) {
         match source::ask(cluster, map, node, request.clone()).await? {
             AdminAnswer::Kept(kept) => all.extend(kept.0),
             other => bail!("storage node {} sent an unexpected response: {other:?}", node.0),

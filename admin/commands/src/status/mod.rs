@@ -15,15 +15,14 @@ use crate::upgrade::Survey;
 use crate::{lost, standby};
 use anyhow::Result;
 use holdfast_args::CLUSTER_DEFAULT;
-use holdfast_client::{Cluster, ClusterFile, Member, MetadataAddress, RequestError};
-use holdfast_metadata_server::health::{self, Code, Observation, Probe};
+use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
+use holdfast_metadata_server::health::{self, Code, Probe};
 use holdfast_setup::directories::{members, recorded};
 use holdfast_types::ShardId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::encryption::Directories;
 use holdfast_wire::health::{Finding, Health};
-use holdfast_wire::level::Feature;
 use holdfast_wire::shards::ShardList;
 use holdfast_wire::upgrade::ClusterStatusV2;
 use report::ShardReport;
@@ -93,13 +92,7 @@ async fn with_leader(
     let shards: ShardList = status.extensions.get()?.unwrap_or_default();
     let ((probes, own), survey) =
         tokio::join!(probe_all(cluster, &known, Some(&shards)), Survey::brief(cluster, &status));
-    let mut health = match status.extensions.get::<Health>()? {
-        Some(health) => health,
-        // Release 0.1.0 makes no assessment.
-        None => {
-            Health { findings: health::assess(&Observation::of_status(status.status.clone())), ..Health::default() }
-        }
-    };
+    let mut health = status.extensions.get::<Health>()?.unwrap_or_default();
     // The leader has answered, so a server without one is cut off, which the probes report.
     let own = own.into_iter().filter(|finding| !Code::NoQuorum.matches(finding));
     let mut seen_here: Vec<Finding> = own.chain(health::of_probes(&probes, None)).chain(survey.notices()).collect();
@@ -120,9 +113,10 @@ async fn with_leader(
         reports.extend(of_candidates);
     }
     let directories = DirectoryReport::all(servers.into_iter(), &reports);
-    let standbys = match status.level.has(Feature::Standbys) {
-        true => standby::list(cluster, PROBE_TIMEOUT).await.ok(),
-        false => Some(Vec::new()),
+    let standbys = match status.status.groups_total {
+        // The leader would wait for the pool to form.
+        0 => Some(Vec::new()),
+        _ => standby::list(cluster, PROBE_TIMEOUT).await.ok(),
     };
     let deleted = DeletedTotals::ask(cluster, PROBE_TIMEOUT).await;
     let remedies = remedies::gather(file, cluster, Known::ToLeader(&status.status), &health.findings).await;
@@ -169,7 +163,6 @@ async fn probe_all(
 async fn shards_known_to(cluster: &Cluster, probes: &[Probe]) -> Option<ShardList> {
     let running = probes.iter().filter_map(|probe| probe.status.as_ref());
     let server = running.max_by_key(|status| status.shards.first().map(|shard| shard.applied))?.id;
-    cluster.build_of(&Member::Metadata(server), PROBE_TIMEOUT).await.filter(|build| build.knows(Feature::Shards))?;
     match cluster.ask_server(server, AdminRequest::UpgradeStatus, PROBE_TIMEOUT).await? {
         AdminAnswer::Upgrade(upgrade) => upgrade.extensions.get().ok()?,
         _ => None,
@@ -183,14 +176,6 @@ async fn probe(cluster: Cluster, record: ServerRecord) -> (Probe, Vec<Finding>) 
     let mut findings = Vec::new();
     let Some(AdminAnswer::Server(status)) = ask(AdminRequest::ServerStatus).await else { return (probe, findings) };
     probe.status = Some(status);
-    // Release 0.1.0 would log each of the other requests as a warning.
-    if !cluster
-        .build_of(&Member::Metadata(id), PROBE_TIMEOUT)
-        .await
-        .is_some_and(|build| build.knows(Feature::ServerReports))
-    {
-        return (probe, findings);
-    }
     let answers = tokio::join!(ask(AdminRequest::Admission), ask(AdminRequest::Findings));
     if let Some(AdminAnswer::Admission { waiting }) = answers.0 {
         probe.waiting = waiting;

@@ -5,20 +5,36 @@ mod survey;
 pub use survey::Survey;
 pub(crate) use survey::mount_builds;
 
-use crate::common::{LEADER_TIMEOUT, ask_status_v2, print_table, unexpected_response};
+use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status_v2, ask_upgrade, print_table, unexpected_response};
 use crate::confirm::Prompt;
 use crate::output::Output;
 use anyhow::{Context, Result, bail};
 use holdfast_args::UpgradeCommand;
 use holdfast_client::{Cluster, RequestError};
 use holdfast_types::ShardId;
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::process::ExitCode;
 use survey::Probe;
 
 /// Runs an upgrade subcommand.
 pub async fn run(cluster: &Cluster, command: UpgradeCommand, prompt: Prompt, output: Output) -> Result<ExitCode> {
-    let status = ask_status_v2(cluster).await?;
+    let status = match ask_status_v2(cluster).await {
+        Err(refusal @ RequestError::Refused(MetadataError::Invalid { .. }))
+            if matches!(command, UpgradeCommand::Finalize) =>
+        {
+            let Some(from) = older_level(cluster).await else { return Err(refusal.into()) };
+            raise(cluster, from, Level::LOWEST, prompt).await?;
+            let text = format!(
+                "the cluster is at feature level {}, and serves again. To turn on the features of this release, run the \
+                 command again",
+                Level::LOWEST
+            );
+            output.print(&serde_json::json!({ "feature_level": Level::LOWEST, "changed": true }), text)?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        status => status?,
+    };
     let survey = Survey::take(cluster, &status, Probe::All).await;
     match command {
         UpgradeCommand::Status if output.json => output.print(&survey, "")?,
@@ -45,11 +61,25 @@ async fn finalize(cluster: &Cluster, survey: &Survey, prompt: Prompt) -> Result<
     if !survey.obstacles.is_empty() {
         bail!(
             "cannot finalize: {}. Upgrade, start or remove these servers first. For one that is lost, `holdfast admin \
-             status` prints the command that replaces it, which works at any feature level. Below level 4, a removed host's \
-             successor must join first",
+             status` prints the command that replaces it",
             survey.obstacles.join(", ")
         );
     }
+    raise(cluster, from, to, prompt).await?;
+    Ok(format!("finalized: the cluster is at feature level {to}"))
+}
+
+/// The cluster's feature level, if its servers serve nothing until that is raised.
+async fn older_level(cluster: &Cluster) -> Option<Level> {
+    let mut highest = None;
+    for server in cluster.servers() {
+        highest = highest.max(ask_upgrade(cluster, server, PROBE_TIMEOUT).await.ok().map(|upgrade| upgrade.level));
+    }
+    highest.filter(|level| *level < Level::LOWEST)
+}
+
+/// Has the leader raise the feature level, once the operator has agreed.
+async fn raise(cluster: &Cluster, from: Level, to: Level, prompt: Prompt) -> Result<()> {
     let consequence = format!(
         "This raises the feature level from {from} to {to}. No server can go back to the previous release afterwards."
     );
@@ -59,7 +89,7 @@ async fn finalize(cluster: &Cluster, survey: &Survey, prompt: Prompt) -> Result<
     prompt.ask(&consequence).context("not finalized")?;
     // The leader checks the servers again and makes the final decision.
     match cluster.request(ShardId::CLUSTER, Request::RaiseLevel { to }, LEADER_TIMEOUT).await {
-        Ok(Response::Done) => Ok(format!("finalized: the cluster is at feature level {to}")),
+        Ok(Response::Done) => Ok(()),
         Ok(other) => unexpected_response(&other),
         Err(RequestError::Refused(MetadataError::Invalid { reason })) => bail!("cannot finalize: {reason}"),
         Err(error) => Err(error).context("the upgrade may not be finalized; see `holdfast admin upgrade status`"),

@@ -242,7 +242,7 @@ async fn servers(cluster: &Cluster, cluster_status: &ClusterStatusV2, probe: Pro
     servers
 }
 
-/// Each session's build, from the metadata server that last renewed it. A server of release 0.1.0 does not record it.
+/// Each session's build, from the metadata server that last renewed it.
 pub async fn mount_builds(cluster: &Cluster, status: &ClusterStatus) -> BTreeMap<SessionId, MountBuild> {
     let mut queries = JoinSet::new();
     for id in metadata_servers(cluster, status).into_keys().filter(|_| !status.sessions.is_empty()) {

@@ -178,9 +178,8 @@ fn not_in_sync(map: &ClusterMap, held: &[HeldGroup]) -> Vec<Replica> {
         }
         // A former member keeps its replica until the primary has released it.
         let is_dead = |node: NodeId| map.nodes.get(&node).is_some_and(|record| !record.alive);
-        let is_unwanted = view
-            .is_none_or(|view| !is_dead(view.primary.node) && map.may_discard(group, (member.node, member.disk)))
-            && !map.may_hide_loss(group);
+        let is_unwanted =
+            view.is_none_or(|view| !is_dead(view.primary.node) && map.may_discard(group, (member.node, member.disk)));
         Some(Replica { group, member, epoch: view.map(|view| view.epoch), is_unwanted })
     };
     held.iter().filter_map(replica).collect()

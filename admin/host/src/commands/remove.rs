@@ -1,9 +1,8 @@
 //! `holdfast host remove`: takes another host out of the cluster, and says what that host still knows.
 
-use crate::caller::{Caller, Unanswered};
+use crate::caller::Caller;
 use crate::commands::leave::{Confirm, Waiting};
 use crate::commands::secrets;
-use crate::compat::succession;
 use crate::local::host_dir::HostDir;
 use crate::local::paths::host_command;
 use crate::membership::last_copy::STRANDED;
@@ -28,13 +27,7 @@ pub async fn run(
     let registrar = Caller::of_administrator(host_dir, &record)?;
     let request = |command| Request::Admin { secret: record.secret.clone(), command };
     let describe = request(AdminCommand::Describe { host: removal.id.clone() });
-    let Described { id, host, status } = match registrar.ask(&describe).await {
-        Err(error) if matches!(error.downcast_ref(), Some(Unanswered::OnlyFirst)) => {
-            let id = succession::inherit(host_dir, &record, &removal.id, confirm).await?;
-            registrar.ask(&request(AdminCommand::Describe { host: id.to_string() })).await?
-        }
-        answer => answer?,
-    };
+    let Described { id, host, status } = registrar.ask(&describe).await?;
     ensure!(
         record.storage != Some(id),
         "host {id} is this host; run `holdfast host leave`, or remove it on another voter"

@@ -3,7 +3,6 @@
 //! | module | job |
 //! | --- | --- |
 //! | `roster_file` | the roster in the first host's directory |
-//! | `succession` | another voter begins such a file, because the first host is lost |
 //! | `handover` | the file's content goes to the metadata service |
 //! | `shared_credential` | a host's mounts change from `client-1` to its own credential |
 //! | `old_drop_ins` | the systemd drop-ins that name disks |
@@ -14,4 +13,3 @@ pub mod handover;
 pub mod old_drop_ins;
 pub mod roster_file;
 pub mod shared_credential;
-pub mod succession;

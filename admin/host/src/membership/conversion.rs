@@ -25,7 +25,6 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::encryption::{DiskKeyRequest, Protection};
 use holdfast_wire::health::{Finding, Health, Severity};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::upgrade::ClusterStatusV2;
 use std::path::PathBuf;
@@ -66,11 +65,7 @@ pub async fn apply(host_dir: &HostDir, record: &mut Record, given: &DiskEncrypti
     let stops_server = !of_metadata.is_empty() || (!of_node.is_empty() && !converter.own.is_node_idle());
     // The cluster may have no leader until a locked metadata server gets the new source.
     if (is_first && !plain.is_empty()) || (stops_server && converter.own.waiting_server().is_none()) {
-        status(&converter.cluster).await?.level.require(Feature::DiskKeys)?;
         converter.await_turn().await?;
-    } else if is_first && let Ok(status) = status(&converter.cluster).await {
-        // An earlier release refuses the new configuration.
-        status.level.require(Feature::DiskKeys)?;
     }
     record.settings = Some(settings.clone());
     host_dir.save(record)?;

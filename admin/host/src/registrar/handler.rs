@@ -16,7 +16,6 @@ use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::authority::{Application, TOKEN_LIFETIME_MAX};
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::hosts::{Host, Permit, Profile, Roster, Stage};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{self, MetadataError};
 use serde_json::{Value, json};
 use std::collections::VecDeque;
@@ -184,10 +183,7 @@ async fn update(registry: &mut Registry<'_>, id: u64, change: Change) -> Result<
             registry.view.present.insert(id);
             registry.commit(roster).await
         }
-        Change::RetiredDisks(disks) => {
-            registry.status().await?.level.require(Feature::Hosts)?;
-            registry.amend(id, |host| host.retired_disks = disks).await
-        }
+        Change::RetiredDisks(disks) => registry.amend(id, |host| host.retired_disks = disks).await,
     }
 }
 
@@ -288,7 +284,6 @@ async fn depart(registry: &mut Registry<'_>, id: u64, is_lost: bool) -> Result<(
 async fn set_shards(registry: &mut Registry<'_>, last: ShardId) -> Result<usize> {
     if last > ShardId::VOLUMES {
         ensure!(registry.view.is_formed, "the cluster has not formed yet; let the hosts join first");
-        registry.status().await?.level.require(Feature::Shards)?;
     }
     let mut roster = registry.roster.clone();
     voters::set_last_shard(&mut roster, last, &registry.view).map_err(Error::msg)?;

@@ -5,8 +5,8 @@
 //! * The first host's file is deleted only after the metadata service has its content.
 
 use crate::caller;
+use crate::compat::handover;
 use crate::compat::roster_file::{self, Presence};
-use crate::compat::{handover, succession};
 use crate::local::host_dir::{self, HostDir, Record};
 use crate::local::{admin_keys, servers};
 use crate::protocol::{Failure, KeysLeft, digest};
@@ -24,7 +24,7 @@ use holdfast_wire::authority::{
 use holdfast_wire::encryption::DiskKeyRequest;
 use holdfast_wire::health::{Finding, Health, Severity};
 use holdfast_wire::hosts::{ABSENT_AFTER, Amendment, Host, HostAnswer, HostRequest, Purpose, Reading, Roster, Stage};
-use holdfast_wire::level::Feature;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::upgrade::ClusterStatusV2;
 use std::collections::BTreeMap;
@@ -167,10 +167,7 @@ impl<'a> Registry<'a> {
         let mut view = View::of(&status.status);
         view.note_replicas(&map);
         view.dialled = self.host_dir.cluster_file()?.metadata.into_iter().map(|at| (at.id, at.address)).collect();
-        view.note_moves(&reading.roster, status.level.has(Feature::MovedServers));
-        if !is_replicated {
-            self.check_file(&reading.roster, &view, &status).await?;
-        }
+        view.note_moves(&reading.roster);
         self.cluster.learn(&view.addresses.iter().map(|(id, at)| (ServerId(*id), at.clone())).collect());
         for (id, address) in &view.addresses {
             self.connected.entry(*id).or_insert_with(|| address.clone());
@@ -204,27 +201,13 @@ impl<'a> Registry<'a> {
     /// Whether the metadata service can keep the roster. A new cluster gets that level here.
     async fn has_level(&self) -> Result<bool> {
         let status = self.status().await?;
-        let mut builds = status.metadata_builds.values().chain(status.storage_builds.values());
-        if status.status.groups_total > 0 || !builds.all(|build| build.knows(Feature::Hosts)) {
-            return Ok(status.level.has(Feature::Hosts));
+        if status.status.groups_total > 0 {
+            return Ok(status.level >= Level::LOWEST);
         }
         match self.request(Request::Hosts(HostRequest::Begin)).await {
-            Ok(_) | Err(RequestError::Refused(_)) => Ok(self.status().await?.level.has(Feature::Hosts)),
+            Ok(_) | Err(RequestError::Refused(_)) => Ok(self.status().await?.level >= Level::LOWEST),
             Err(error) => Err(error.into()),
         }
-    }
-
-    /// Gives up this host's file if a voter has begun another, as it does when it removes this host.
-    async fn check_file(&self, roster: &Roster, view: &View, status: &ClusterStatusV2) -> Result<()> {
-        let Some(record) = self.host_dir.record()? else { return Ok(()) };
-        // Once the upgrade is finalized, the others answer without any file, and this one must be handed over.
-        if succession::is_superseded(self.host_dir, &record, roster, view, status).await? && !self.has_level().await? {
-            let _lock = self.host_dir.lock_own()?;
-            roster_file::remove(self.host_dir)?;
-            tracing::warn!("another voter has taken over the list of hosts");
-            bail!(Failure::OnlyFirst);
-        }
-        Ok(())
     }
 
     async fn read(&self) -> Result<Reading> {

@@ -358,13 +358,7 @@ fn voters_that_were_told_of_each_others_addresses_keep_their_servers() {
     world.view.addresses = [(1, "a"), (2, "b"), (3, "c")].map(|(id, at)| (id, format!("{at}:4100"))).into();
     world.view.dialled = [(1, "x"), (2, "y"), (3, "z")].map(|(id, at)| (id, format!("{at}:4100"))).into();
     members::relocate(&mut world.roster, 2, "y:4100", "y:4200", &world.view).expect("moved");
-    let mut unfinalized = world.view.clone();
-    unfinalized.note_moves(&world.roster, false);
-    assert_eq!(
-        (unfinalized.addresses[&2].as_str(), voters::steps(&world.roster, &unfinalized)),
-        ("y:4100", Vec::new())
-    );
-    world.view.note_moves(&world.roster, true);
+    world.view.note_moves(&world.roster);
     world.settle();
     assert_eq!(world.steps, [Step::MoveServer { id: 2, address: "y:4100".into() }]);
     members::relocate(&mut world.roster, 3, "elsewhere:4100", "elsewhere:4200", &world.view).expect("moved");

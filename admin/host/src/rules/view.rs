@@ -104,12 +104,12 @@ impl View {
 
     /// Takes the new address of each server on which the roster and the registrar's cluster file agree. The roster alone
     /// would not do, because a metadata restore may have brought back an old one.
-    pub fn note_moves(&mut self, roster: &Roster, can_record: bool) {
+    pub fn note_moves(&mut self, roster: &Roster) {
         for (metadata_id, host) in roster.hosts.values().filter_map(|host| Some((host.metadata_id?, host))) {
             let Some(listed) = self.addresses.get_mut(&metadata_id) else { continue };
             if *listed != host.metadata_address && self.dialled.get(&metadata_id) == Some(&host.metadata_address) {
                 listed.clone_from(&host.metadata_address);
-                self.moved.extend(can_record.then_some(metadata_id));
+                self.moved.insert(metadata_id);
             }
         }
     }

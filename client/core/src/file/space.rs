@@ -261,14 +261,8 @@ impl Space {
     pub fn promise(&mut self, file: &mut File, end: u64, leases: &Leases, is_limited: bool, level: Level) {
         let inode = file.inode();
         let is_unlimited = !self.is_outdated && !self.is_limited && !is_limited;
-        let may = match self.counts_volume(leases) {
-            true => is_unlimited || level.has(Feature::Overdrafts),
-            false => {
-                let may_overdraw = leases.covers(inode, Rights::CHANGE) || level.has(Feature::DelegatedOverdrafts);
-                is_unlimited && leases.is_held(inode) && may_overdraw
-            }
-        };
-        if may {
+        let may_overdraw = leases.covers(inode, Rights::CHANGE) || level.has(Feature::DelegatedOverdrafts);
+        if self.counts_volume(leases) || (is_unlimited && leases.is_held(inode) && may_overdraw) {
             let promised = self.promised.entry(inode).or_default();
             *promised = end.max(*promised);
             file.blocks.promise();

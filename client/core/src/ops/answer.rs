@@ -25,7 +25,6 @@ use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use holdfast_wire::lease::{Leased, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 
@@ -81,17 +80,11 @@ fn of_session(
                 }
                 data.storage.on_map(cx.metadata.cluster.map());
                 chunks::send_due(&mut cx.requester(), data);
-                if cx.metadata.cluster.has(Feature::BlockCounts) {
-                    data.files.count_blocks();
-                }
+                data.files.count_blocks();
                 cx.sink.calls.wake(&WaitFor::Map);
             }
             if is_answered {
                 confirm::on_map(&mut cx.requester(), &mut data.files, seen);
-            }
-            if cx.resume.is_some() && cx.metadata.cluster.lacks(Feature::Resume) {
-                // A new worker began to resume before it had the map. Servers of release 0.1.0 would never answer.
-                return Err(End::refused("that needs feature level 2"));
             }
             if is_subscription {
                 cx.requester().subscribe_map();

@@ -174,14 +174,11 @@ impl Attempt {
     }
 
     /// Returns true once for each session, when the request to resume is due.
-    pub fn begin_asking(&mut self, has_footprints: bool) -> bool {
+    pub fn begin_asking(&mut self) -> bool {
         if self.stage != Stage::Opening {
             return false;
         }
         self.stage = Stage::Asking;
-        // A mount that has a rule or shared inodes has seen the feature, so this map is older.
-        let is_plain = |footprint: &Footprint| footprint.rule().is_none() && footprint.shared().next().is_none();
-        self.statement.take_if(|statement| !has_footprints && is_plain(&statement.footprint));
         true
     }
 

@@ -33,7 +33,7 @@ impl Cluster {
         self.map.version > MapVersion(0)
     }
 
-    /// The feature level. It is the lowest until the first map arrives.
+    /// The feature level. It is 1 until the first map arrives.
     pub fn level(&self) -> Level {
         self.map.level()
     }
@@ -128,6 +128,15 @@ impl Cluster {
     pub fn on_map(&mut self, update: Option<MapUpdate>, is_subscription: bool) -> bool {
         self.is_fetching &= is_subscription;
         match update {
+            // The mount goes on without a map. Finalizing the upgrade publishes a full one.
+            Some(MapUpdate::Full(map)) if map.is_too_old() => {
+                self.version = self.version.max(map.version);
+                false
+            }
+            Some(MapUpdate::Delta(delta)) if !self.has_map() => {
+                self.version = self.version.max(delta.to);
+                false
+            }
             Some(MapUpdate::Full(map)) if map.version > self.version => {
                 self.version = map.version;
                 self.map = map;

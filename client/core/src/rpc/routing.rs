@@ -14,7 +14,6 @@ use crate::payload::{Caching, Distance, Replica, Route};
 use holdfast_types::prng::mix;
 use holdfast_types::size::KIB;
 use holdfast_types::{ChunkKey, Epoch, GroupId, InjectedBug, Instant, MemberId, NodeId};
-use holdfast_wire::level::Feature;
 use holdfast_wire::map::{ClusterMap, KERNEL_LABEL, NodeRecord, View, ZONE_LABEL};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -84,7 +83,7 @@ impl Routing {
             self.on_this_host(node).unwrap_or(if is_in_zone { Distance::Zone } else { Distance::Remote })
         };
         self.distances = map.nodes.values().map(|node| (node.id, distance(node))).collect();
-        if self.has_disk_cache && map.level().has(Feature::DiskCaches) {
+        if self.has_disk_cache {
             self.caching = Some(if map.is_encrypted() { Caching::Encrypted } else { Caching::Plain });
         }
     }
@@ -118,8 +117,7 @@ impl Routing {
         chunk: ChunkKey,
         length: u32,
     ) -> MemberId {
-        // Members of release 0.1.0 serve no reads.
-        if !map.level().has(Feature::MemberReads) || self.ahead.contains_key(&group) {
+        if self.ahead.contains_key(&group) {
             return view.primary;
         }
         let is_fit = |node: NodeId| {
@@ -173,7 +171,6 @@ impl Routing {
 mod tests {
     use super::*;
     use holdfast_types::{ChunkIndex, DiskId, Generation, Incarnation, InodeId, ServerId, SnapshotNumber, VolumeId};
-    use holdfast_wire::level::Level;
     use holdfast_wire::metadata::ClientRecord;
     use std::collections::BTreeSet;
 
@@ -191,7 +188,6 @@ mod tests {
         let in_sync = [1, 2, 3].map(member).into();
         let syncing = vec![member(4)];
         ClusterMap {
-            feature_level: Level::V2.0,
             nodes: (1..).zip(["a", "a", "b", "c", "b"]).map(node).collect(),
             views: vec![View { epoch: Epoch(1), primary: member(1), in_sync, syncing }],
             ..ClusterMap::default()
@@ -238,26 +234,18 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_cache_needs_its_level_and_a_remote_node_and_follows_the_encryption() {
+    fn a_disk_cache_needs_a_remote_node_and_follows_the_encryption() {
         let config = Config::new("v", ClientRecord::default(), vec![ServerId(1)], 7);
         let mut routing = Routing::new(&Config { kernel: Some("boot-4/9".into()), has_disk_cache: true, ..config });
         let mut caching = |map: &ClusterMap| {
             routing.on_map(map);
             [1, 4].map(|node| routing.caching(routing.route(NodeId(node), Replica::Primary)))
         };
-        let mut map = ClusterMap { feature_level: Level::V4.0, ..map() };
-        assert_eq!(caching(&map), [None, None]);
-        map.feature_level = Level::V5.0;
+        let mut map = map();
         assert_eq!(caching(&map), [Some(Caching::Plain), None]);
         map.nodes.get_mut(&NodeId(5)).unwrap().labels.push((holdfast_wire::map::ENCRYPTED_LABEL.into(), "yes".into()));
         assert_eq!(caching(&map), [Some(Caching::Encrypted), None]);
         assert_eq!([SMALL, LARGE].map(|length| chosen(&routing, at(0), &map, length)), [[1], [1]]);
-    }
-
-    #[test]
-    fn the_primary_serves_all_reads_at_level_1() {
-        let map = ClusterMap { feature_level: Level::V1.0, ..map() };
-        assert_eq!(chosen(&routing(&map, "boot-2/1", None), at(0), &map, LARGE), [1]);
     }
 
     #[test]

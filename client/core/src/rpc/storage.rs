@@ -27,7 +27,6 @@ use bytes::Bytes;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkKey, Epoch, GroupId, Instant, NodeId, Sequence, Term, check};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
-use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::overwrites::Declaration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -289,9 +288,7 @@ impl<T: Copy> StorageRpc<T> {
             let number = self.due.pop_front()?;
             let Some(request) = self.requests.get(&number) else { continue };
             if let Some(target) = target(&self.routing, now, map, request) {
-                let level = Level::from_stored(map.feature_level);
-                let overwritten =
-                    request.op.chunk().filter(|_| request.is_overwrite && level.has(Feature::TrackedOverwrites));
+                let overwritten = request.op.chunk().filter(|_| request.is_overwrite);
                 let sequence = request.sequence.unwrap_or_default();
                 if let Some(chunk) = overwritten
                     && check!("an overwrite waits for its declaration", !self.declarations.has(chunk.inode))

@@ -243,17 +243,14 @@ fn the_same_seed_gives_the_same_trace() {
 fn one_read_of_a_file_confirms_the_view_for_those_that_follow() {
     // It has hardly anything of it in memory.
     let mut world = World::with(60, Config { read_cache_bytes: 16 << 10, ..config() }, Service::new());
-    // At this level, no request for the map confirms a view.
-    world.service.map.feature_level = 3;
     world.mount();
     world.run_for(Duration::from_millis(100));
+    // An answer with the map would confirm all views.
+    world.service.holds_map = true;
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![1; 4 << 20]).expect("write");
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
     assert_eq!(world.unconfirmed_reads(handle, &[900, 500, 100]), [false, true, true]);
-    // The next view's primary may be the one that never heard of it.
-    world.service.publish_map(2);
-    assert_eq!(world.unconfirmed_reads(handle, &[800, 400]), [false, true]);
     // Bytes are removed above a cut, by the service: a member that has missed that still has them.
     let set = SetAttributes { size: Some(3 << 20), ..SetAttributes::default() };
     world.ask(Call::SetAttributes { inode, set }).expect("cut");
@@ -272,9 +269,10 @@ fn an_answer_from_before_a_truncation_confirms_nothing() {
     let mut late = 0;
     for seed in 0..30 {
         let mut world = World::with(seed, Config { read_cache_bytes: 16 << 10, ..config() }, Service::new());
-        world.service.map.feature_level = 3;
         world.mount();
         world.run_for(Duration::from_millis(100));
+        // An answer with the map would confirm all views.
+        world.service.holds_map = true;
         let (inode, handle) = world.create("a");
         world.write(handle, 0, vec![1; 4 << 20]).expect("write");
         world.ask(Call::Release { handle }).expect("closed");
@@ -303,31 +301,20 @@ fn an_answer_from_before_a_truncation_confirms_nothing() {
 }
 
 #[test]
-fn a_whiteout_is_seen_at_once_and_needs_level_2() {
-    for level in [1, 2] {
-        let mut world = World::new(3);
-        world.service.map.feature_level = level;
-        world.mount();
-        let (inode, handle) = world.create("a");
-        world.ask(Call::Release { handle }).expect("closed");
-        let list = || Call::ReadDirectory { inode: InodeId::ROOT, after: 0, limit: 10, plus: true };
-        world.ask(list()).expect("listed");
-        let root = InodeId::ROOT;
-        let mode = RenameMode::Whiteout { replace: true, uid: 0, gid: 0 };
-        let renamed = world.ask(Call::Rename {
-            from_parent: root,
-            from_name: name("a"),
-            to_parent: root,
-            to_name: name("b"),
-            mode,
-        });
-        if level == 1 {
-            assert_eq!(renamed, Err(NamespaceError::Invalid.into()));
-            continue;
-        }
-        assert!(matches!(world.ask(lookup("a")), Ok(Reply::Attributes(a)) if a.inode != inode));
-        assert!(matches!(world.ask(lookup("b")), Ok(Reply::Attributes(a)) if a.inode == inode));
-        assert!(matches!(world.ask(list()), Ok(Reply::Directory { entries, .. }) if entries.len() == 2));
-        assert_eq!(world.stat(root).size, 2);
-    }
+fn a_whiteout_is_seen_at_once() {
+    let mut world = World::new(3);
+    world.mount();
+    let (inode, handle) = world.create("a");
+    world.ask(Call::Release { handle }).expect("closed");
+    let list = || Call::ReadDirectory { inode: InodeId::ROOT, after: 0, limit: 10, plus: true };
+    world.ask(list()).expect("listed");
+    let root = InodeId::ROOT;
+    let mode = RenameMode::Whiteout { replace: true, uid: 0, gid: 0 };
+    let renamed =
+        world.ask(Call::Rename { from_parent: root, from_name: name("a"), to_parent: root, to_name: name("b"), mode });
+    renamed.expect("renamed");
+    assert!(matches!(world.ask(lookup("a")), Ok(Reply::Attributes(a)) if a.inode != inode));
+    assert!(matches!(world.ask(lookup("b")), Ok(Reply::Attributes(a)) if a.inode == inode));
+    assert!(matches!(world.ask(list()), Ok(Reply::Directory { entries, .. }) if entries.len() == 2));
+    assert_eq!(world.stat(root).size, 2);
 }

@@ -490,30 +490,18 @@ fn an_unavailable_group_holds_up_later_changes_and_leaves_no_empty_file() {
 }
 
 #[test]
-fn below_level_3_nothing_is_staged_and_close_does_not_wait() {
-    let mut world = early(1, false);
-    world.service.map.feature_level = 2;
-    world.core.mount().cx.metadata.cluster.map_mut().feature_level = 2;
-    assert!(!put(&mut world, "f", &[7; SMALL]).1);
-    assert_always(&mut world, "f", &[None, Some(&[]), Some(&[7; SMALL])]);
-}
-
-#[test]
-fn close_waits_for_changes_in_two_chunks_and_below_level_4() {
-    for (level, second) in [(4, 4 * MIB as usize), (3, 100)] {
-        let mut service = super::fake::Service::new();
-        service.map.feature_level = level;
-        let mut world = World::with(1, super::world::config(), service);
-        world.mount();
-        let (inode, _) = put(&mut world, "f", &vec![1; second + 1]);
-        world.run_for(Duration::from_secs(3));
-        let handle = open(&mut world, inode);
-        write(&mut world, handle, 0, &[2]);
-        write(&mut world, handle, second, &[2]);
-        assert!(close(&mut world, handle));
-        let content = world.service.content(inode);
-        assert_eq!((content[0], content[second]), (2, 2));
-    }
+fn close_waits_for_changes_in_two_chunks() {
+    let second = 4 * MIB as usize;
+    let mut world = World::with(1, super::world::config(), super::fake::Service::new());
+    world.mount();
+    let (inode, _) = put(&mut world, "f", &vec![1; second + 1]);
+    world.run_for(Duration::from_secs(3));
+    let handle = open(&mut world, inode);
+    write(&mut world, handle, 0, &[2]);
+    write(&mut world, handle, second, &[2]);
+    assert!(close(&mut world, handle));
+    let content = world.service.content(inode);
+    assert_eq!((content[0], content[second]), (2, 2));
 }
 
 #[test]

@@ -85,13 +85,11 @@ fn a_copy_never_has_what_a_buffered_truncation_has_removed() {
 }
 
 #[test]
-fn an_overwrite_and_a_copy_below_level_3_are_declined_without_a_message() {
+fn an_overwrite_is_declined_without_a_message() {
     let mut pair = Pair::new(5000);
     pair.world.run_for(Duration::from_secs(3));
     pair.world.write(pair.target.1, 0, "head").expect("written");
     assert_eq!(pair.world.at_once(pair.copy(0, 3)), Ok(Reply::Done));
-    pair.world.core.mount().cx.metadata.cluster.map_mut().feature_level = 2;
-    assert_eq!(pair.world.at_once(pair.copy(0, 4)), Ok(Reply::Done));
 }
 
 #[test]

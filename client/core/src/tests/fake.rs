@@ -429,8 +429,6 @@ impl Service {
         if Some(server) != self.leader {
             return answer(0, Err(MetadataError::NotLeader { hint: self.leader }));
         }
-        // Release 0.1.0 refuses what it cannot decode like a server that is stopping.
-        let is_new = matches!(envelope.request, Request::Query(Query::ListLeases) | Request::Resume(_));
         let is_map = matches!(envelope.request, Request::GetMap { .. });
         self.sequence = envelope.sequence;
         match &envelope.request {
@@ -444,7 +442,7 @@ impl Service {
             }
             _ => {}
         }
-        if (is_new && self.map.feature_level < 2) || (is_map && self.holds_map) {
+        if is_map && self.holds_map {
             return answer(0, Err(MetadataError::Unavailable { reason: "not handled".into() }));
         }
         if envelope.shard == ShardId::VOLUMES {

@@ -195,12 +195,3 @@ fn a_lock_of_another_program_orders_no_stores() {
         assert!(world.service.guards.contains_key(&inode));
     }
 }
-
-#[test]
-fn below_level_3_nothing_is_guarded() {
-    let (mut world, inode) = world_with_program();
-    world.core.mount().cx.metadata.cluster.map_mut().feature_level = 2;
-    execute(&mut world, inode).expect("it runs");
-    world.run_for(Duration::from_secs(2));
-    assert!(world.service.guards.is_empty() && world.service.is_opener(inode));
-}

@@ -111,9 +111,9 @@ fn what_an_owner_asks_for_after_it_gave_up_is_not_undone_by_what_comes_late() {
 #[test]
 fn what_an_owner_asks_for_does_not_overtake_what_it_gives_back() {
     let (mut world, inode) = world(false);
-    // At level 2, a request for a write lease would be counted too.
+    // With a map, a request for a write lease would be counted too.
     world.run_for(Duration::from_millis(100));
-    world.core.mount().cx.metadata.cluster.map_mut().feature_level = 1;
+    *world.core.mount().cx.metadata.cluster.map_mut() = Default::default();
     world.ask(call(inode, false)).expect("granted");
     let Call::SetLock { lock, .. } = call(inode, false) else { unreachable!() };
     // A close tells of itself late, and the next open file may have the same number: its lock must stand.

@@ -185,8 +185,8 @@ fn a_write_through_that_storage_never_got_begins_again() {
 
 #[test]
 fn a_call_that_may_have_taken_effect_in_part_fails() {
-    for case in ["level 4", "across the end", "truncated", "punch", "previous worker", "two chunks"] {
-        let (mut world, inode, handle) = with_file(shared_at(if case == "level 4" { 4 } else { 5 }, journaled()));
+    for case in ["across the end", "truncated", "punch", "previous worker", "two chunks"] {
+        let (mut world, inode, handle) = with_file(shared_at(5, journaled()));
         let (call, stored): (_, &[u8]) = match case {
             "across the end" => (write_at(handle, 0, &b"newer"[..]), b"new"),
             "punch" => (Call::Zero { handle, offset: 0, length: 2, mode: ZeroMode::KeepSize }, b"\0\0d"),

@@ -4,21 +4,16 @@ use super::fake::Service;
 use super::world::{World, config};
 use crate::Config;
 use holdfast_types::SessionId;
-use holdfast_wire::level::Level;
 use holdfast_wire::predecessor::{Evidence, Predecessor};
 use std::time::Duration;
 
 #[test]
-fn each_predecessor_is_named_once_and_only_to_servers_that_know_the_request() {
-    for (level, requests) in [(Level::V4, 0), (Level::V5, 2)] {
-        let predecessors =
-            [1, 2].map(|id| Predecessor { session: SessionId(id), pid: 9, evidence: Evidence::Inherited });
-        let mut service = Service::new();
-        service.map.feature_level = level.0;
-        let mut world = World::with(1, Config { predecessors: predecessors.into(), ..config() }, service);
-        world.mount();
-        world.run_for(Duration::from_secs(1));
-        assert_eq!(world.service.of_level_5, vec!["end_predecessor"; requests]);
-        assert_eq!(world.core.state().cx.config.predecessors, [], "a resume keeps the configuration");
-    }
+fn each_predecessor_is_named_once() {
+    let predecessors = [1, 2].map(|id| Predecessor { session: SessionId(id), pid: 9, evidence: Evidence::Inherited });
+    let service = Service::new();
+    let mut world = World::with(1, Config { predecessors: predecessors.into(), ..config() }, service);
+    world.mount();
+    world.run_for(Duration::from_secs(1));
+    assert_eq!(world.service.of_level_5, vec!["end_predecessor"; 2]);
+    assert_eq!(world.core.state().cx.config.predecessors, [], "a resume keeps the configuration");
 }

@@ -193,35 +193,13 @@ fn after_idleness_close_waits_for_the_data_until_a_pool_that_has_shrunk_proves_s
 fn writes_that_were_acknowledged_before_a_lower_limit_was_known_are_stored() {
     for exclusive in [false, true] {
         let mut world = mounted(5, exclusive, (64 * MIB, u64::MAX));
-        // From level 3, this file's `close` would wait for its content.
-        world.core.mount().cx.metadata.cluster.map_mut().feature_level = 2;
         world.service.bytes_max = 4096;
         let (inode, handle) = world.create("f");
         world.write(handle, 0, vec![1; 50_000]).expect("buffered");
-        world.at_once(Call::Flush { handle }).expect("closed");
+        world.ask(Call::Flush { handle }).expect("closed");
         world.ask(Call::SyncAll).expect("durable");
         assert_eq!(world.service.content(inode), [1; 50_000]);
         assert_eq!(world.write(handle, 50_000, vec![2; 50_000]), Err(NamespaceError::Quota.into()));
-    }
-}
-
-#[test]
-fn below_level_2_close_waits_for_the_reservation_only_on_a_limited_volume() {
-    for limit in [64 * MIB, u64::MAX] {
-        let mut world = mounted(5, false, (limit, u64::MAX));
-        world.core.mount().cx.metadata.cluster.map_mut().feature_level = 1;
-        let (_, handle) = world.create("f");
-        if limit != u64::MAX {
-            world.service.bytes_max = 4096;
-        }
-        world.write(handle, 0, vec![1; 50_000]).expect("buffered");
-        if limit == u64::MAX {
-            world.at_once(Call::Flush { handle }).expect("closed");
-        } else {
-            let close = world.start(Call::Flush { handle });
-            assert!(!world.completed.contains_key(&close));
-            assert_eq!(world.wait(close), Err(NamespaceError::Quota.into()));
-        }
     }
 }
 

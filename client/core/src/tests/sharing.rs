@@ -84,15 +84,12 @@ fn the_release_of_the_volume_commits_the_sizes_of_open_files_in_batches() {
 }
 
 #[test]
-fn an_open_for_writing_is_reported_only_to_a_service_that_counts_it() {
-    for (level, is_reported) in [(4, true), (5, false)] {
-        let mut world = World::new(1);
-        world.service.map.feature_level = level;
-        world.mount();
-        let (inode, _) = world.create("a");
-        world.ask(Call::Open { inode, mode: OpenMode { write: true, ..OpenMode::default() } }).expect("opened");
-        assert_eq!(reported_uses(&mut world), Some(Vec::from_iter(is_reported.then_some((inode, Use::Write)))));
-    }
+fn an_open_for_writing_is_not_reported() {
+    let mut world = World::new(1);
+    world.mount();
+    let (inode, _) = world.create("a");
+    world.ask(Call::Open { inode, mode: OpenMode { write: true, ..OpenMode::default() } }).expect("opened");
+    assert_eq!(reported_uses(&mut world), Some(Vec::new()));
 }
 
 #[test]

@@ -372,36 +372,6 @@ fn another_host_is_admitted_only_after_the_next_core_has_flushed() {
     }
 }
 
-/// A mount of a level 1 cluster whose worker has just died. The new worker does not get the map for a second.
-fn restarted_at_level_1(holds_volume: bool) -> (World, InodeId) {
-    let mut world = survivor(1, holds_volume);
-    world.service.map.feature_level = 1;
-    world.mount();
-    let (inode, _) = make(&mut world, "f", NewNode::File, None);
-    world.service.holds_map = true;
-    world.kill();
-    world.run_for(Duration::from_secs(1));
-    (world, inode)
-}
-
-#[test]
-fn a_new_worker_recovers_against_servers_of_level_1() {
-    for holds_volume in [true, false] {
-        let (mut world, inode) = restarted_at_level_1(holds_volume);
-        world.service.holds_map = false;
-        assert_eq!(world.stat(inode).inode, inode);
-    }
-}
-
-#[test]
-fn a_new_worker_does_not_wait_to_resume_at_level_1() {
-    let (mut world, inode) = restarted_at_level_1(true);
-    world.end_session(EndReason::Expired);
-    world.service.holds_map = false;
-    let result = world.ask(Call::GetAttributes { inode });
-    assert!(matches!(&result, Err(ClientError::SessionOver { reason }) if reason.contains("level 2")), "{result:?}");
-}
-
 fn write_call(handle: HandleId, offset: u64, data: Vec<u8>) -> Call {
     write_at(handle, offset, data)
 }

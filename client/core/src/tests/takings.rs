@@ -3,7 +3,7 @@
 
 use super::fake::Service;
 use super::world::{World, config};
-use crate::{Call, ClientError, Config, HandleId, OpenMode, Reply, Seek, ZeroMode};
+use crate::{Call, Config, HandleId, OpenMode, Reply, Seek, ZeroMode};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::SetAttributes;
 use holdfast_wire::replay::Regained;
@@ -19,20 +19,18 @@ pub(super) fn shared_at(level: u32, config: Config) -> World {
 
 #[test]
 fn overwrites_take_a_file_and_appends_mark_their_reservation() {
-    for (level, wanted) in [(4, &[][..]), (5, &["take", "take", "reserve_append"])] {
-        let mut world = shared_at(level, config());
-        world.mount();
-        world.run_for(Duration::from_millis(100));
-        let (inode, handle) = world.create("a");
-        // Its reservation takes the file.
-        world.write(handle, 0, vec![1; 8192]).expect("written");
-        world.write(handle, 10, vec![2]).expect("written");
-        world.ask(Call::Zero { handle, offset: 0, length: 5, mode: ZeroMode::KeepSize }).expect("zeroed");
-        let mode = OpenMode { write: true, append: true, ..OpenMode::default() };
-        let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("not opened") };
-        world.write(handle, 0, vec![3]).expect("appended");
-        assert_eq!(world.service.of_level_5, wanted, "at level {level}");
-    }
+    let mut world = shared_at(5, config());
+    world.mount();
+    world.run_for(Duration::from_millis(100));
+    let (inode, handle) = world.create("a");
+    // Its reservation takes the file.
+    world.write(handle, 0, vec![1; 8192]).expect("written");
+    world.write(handle, 10, vec![2]).expect("written");
+    world.ask(Call::Zero { handle, offset: 0, length: 5, mode: ZeroMode::KeepSize }).expect("zeroed");
+    let mode = OpenMode { write: true, append: true, ..OpenMode::default() };
+    let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("not opened") };
+    world.write(handle, 0, vec![3]).expect("appended");
+    assert_eq!(world.service.of_level_5, ["take", "take", "reserve_append"]);
 }
 
 #[test]
@@ -41,11 +39,17 @@ fn a_strict_mount_begins_only_once_the_service_knows_that() {
     let mut world = shared_at(5, strict());
     world.mount();
     assert_eq!(world.service.of_level_5, ["fence_strictly"]);
+}
 
-    let mut world = shared_at(4, strict());
-    let Err(ClientError::Refused { reason }) = world.ask(Call::Mount) else { panic!("mounted") };
-    assert!(reason.contains("strict_fence") && reason.contains("upgrade finalize"), "{reason}");
-    assert!(world.service.of_level_5.is_empty());
+#[test]
+fn a_mount_uses_no_map_of_an_older_cluster_until_that_is_finalized() {
+    let mut world = shared_at(4, config());
+    world.mount();
+    world.run_for(Duration::from_secs(1));
+    assert!(!world.core.state().cx.metadata.cluster.has_map());
+    world.service.map.feature_level = 5;
+    world.service.publish_map(2);
+    world.run_until("it has the map", |world| world.core.state().cx.metadata.cluster.has_map());
 }
 
 /// A mount whose only descriptor of an empty, delegated file appends.
@@ -110,9 +114,9 @@ fn a_replayed_append_replaces_a_time_in_the_future() {
 
 #[test]
 fn only_a_read_that_keeps_starting_again_holds_back_the_writers_turns() {
-    let cases = [(5, 2, &[][..]), (5, 3, &["reread"]), (4, 3, &[])];
-    for (is_search, (level, cuts, wanted)) in cases.into_iter().flat_map(|case| [(false, case), (true, case)]) {
-        let mut world = shared_at(level, config());
+    let cases = [(2, &[][..]), (3, &["reread"])];
+    for (is_search, (cuts, wanted)) in cases.into_iter().flat_map(|case| [(false, case), (true, case)]) {
+        let mut world = shared_at(5, config());
         world.mount();
         let (inode, writer) = world.create("log");
         world.ask(Call::Release { handle: writer }).expect("closed");
@@ -134,6 +138,6 @@ fn only_a_read_that_keeps_starting_again_holds_back_the_writers_turns() {
             world.service.inodes.get_mut(&inode).expect("it exists").attributes.cuts += 1;
         }
         world.wait(read).expect("read");
-        assert_eq!(world.service.of_level_5, wanted, "{cuts} cuts at level {level}");
+        assert_eq!(world.service.of_level_5, wanted, "{cuts} cuts ");
     }
 }

@@ -71,7 +71,4 @@ fn what_the_service_could_refuse_waits_for_it() {
         assert!(waits(&mut world, call));
     }
     assert_eq!(world.ask(Call::GetXattr { inode, name: "user.a".into() }), Ok(Reply::Bytes(large)));
-    world.core.mount().cx.metadata.cluster.map_mut().feature_level = 3;
-    world.stat(inode);
-    assert!(waits(&mut world, link(inode)) && waits(&mut world, set(inode, "user.a", "b")));
 }

@@ -45,10 +45,13 @@ pub struct Commit([u8; 16]);
 /// Two builds have no protocol level in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "it runs holdfast {theirs} with protocol levels {} to {}, and this is holdfast {ours} with levels {} to {}. Upgrade {}, one release \
-     at a time",
+    "it runs holdfast {theirs} with protocol levels {} to {}, and this is holdfast {ours} with levels {} to {}. {}",
     .theirs.lowest, .theirs.highest, .ours.lowest, .ours.highest,
-    if .ours.highest < .theirs.lowest { "this program" } else { "that process" }
+    if .ours.highest < .theirs.lowest {
+        "Upgrade this program"
+    } else {
+        "Upgrade that process: stop it, and start it with this release"
+    }
 )]
 pub struct Incompatible {
     /// This process.
@@ -60,33 +63,14 @@ pub struct Incompatible {
 impl Build {
     /// This build without its commit, which only the program's own crate knows.
     pub const THIS: Self =
-        Self { version: Version::THIS, commit: Commit::UNKNOWN, lowest: Level::V1, highest: Level::NEWEST };
+        Self { version: Version::THIS, commit: Commit::UNKNOWN, lowest: Level::LOWEST, highest: Level::NEWEST };
 
-    /// Release 0.1.0.
-    pub const RELEASE_0_1: Self = Self {
+    /// Release 0.1.0, whose hello announces nothing.
+    const UNANNOUNCED: Self = Self {
         version: Version { major: 0, minor: 1, patch: 0 },
         commit: Commit::UNKNOWN,
         lowest: Level::V1,
         highest: Level::V1,
-    };
-
-    /// Release 0.2.0.
-    pub const RELEASE_0_2: Self = Self {
-        version: Version { major: 0, minor: 2, patch: 0 },
-        commit: Commit::UNKNOWN,
-        lowest: Level::V1,
-        highest: Level::V2,
-    };
-
-    /// Release 0.3.0. It reports version 0.2.0, so only its level and its commit tell it from that release.
-    pub const RELEASE_0_3: Self = Self { highest: Level::V3, ..Self::RELEASE_0_2 };
-
-    /// Release 0.4.0.
-    pub const RELEASE_0_4: Self = Self {
-        version: Version { major: 0, minor: 4, patch: 0 },
-        commit: Commit::UNKNOWN,
-        lowest: Level::V1,
-        highest: Level::V4,
     };
 
     /// Release 0.5.0.
@@ -128,9 +112,8 @@ impl Build {
 
     /// The build that sent a hello.
     pub fn of_hello(hello: &Header) -> Self {
-        // Release 0.1.0 announces no levels.
         if hello.request == 0 {
-            return Self::RELEASE_0_1;
+            return Self::UNANNOUNCED;
         }
         let TraceContext { trace, span } = hello.trace;
         Self {
@@ -206,7 +189,7 @@ mod tests {
     #[test]
     fn a_hello_carries_the_build_and_stays_empty() {
         let mut hello = Header::new(FrameKind::Hello, ClusterId(1), 1);
-        assert_eq!(Build::of_hello(&hello), Build::RELEASE_0_1);
+        assert_eq!(Build::of_hello(&hello), Build::UNANNOUNCED);
         future().announce(&mut hello);
         let heard = Header::decode(&hello.encode()).unwrap();
         assert_eq!(Build::of_hello(&heard), future());
@@ -214,14 +197,20 @@ mod tests {
     }
 
     #[test]
+    fn a_peer_below_the_lowest_level_is_refused_by_both_ends() {
+        for highest in (1..Level::LOWEST.0).map(Level) {
+            let old = Build { highest, ..Build::UNANNOUNCED };
+            let error = Build::THIS.common_level(old).unwrap_err().to_string();
+            assert!(error.ends_with("stop it, and start it with this release"), "{error}");
+            assert!(old.common_level(Build::THIS).is_err());
+        }
+    }
+
+    #[test]
     fn incompatible_builds_error_names_both_and_the_remedy() {
-        assert_eq!(Build::THIS.common_level(Build::RELEASE_0_1), Ok(Level::V1));
-        assert_eq!(Build::THIS.common_level(Build::RELEASE_0_2), Ok(Level::V2));
-        assert_eq!(Build::THIS.common_level(Build::RELEASE_0_3), Ok(Level::V3));
-        assert_eq!(Build::THIS.common_level(Build::RELEASE_0_4), Ok(Level::V4));
         assert_eq!(Build::THIS.common_level(Build::RELEASE_0_5), Ok(Level::V5));
         assert_eq!(Build::THIS.common_level(Build::THIS), Ok(Level::NEWEST));
-        let older = Build::RELEASE_0_1.common_level(future()).unwrap_err().to_string();
+        let older = Build::UNANNOUNCED.common_level(future()).unwrap_err().to_string();
         for part in ["1.2.3 (0123abc) with protocol levels 7 to 9", "0.1.0 with levels 1 to 1", "Upgrade this program"]
         {
             assert!(older.contains(part), "{older}");

@@ -13,7 +13,6 @@
 //!   [`NewNode::Written`] or [`Mutation::Rewrite`].
 
 use crate::allocation::Allocation;
-use crate::level::{Feature, Level};
 pub use crate::namespace::AsyncOp;
 use crate::namespace::{Attributes, FileKind, Mutation, NewNode, RenameMode, Staged};
 use crate::open::XATTR_PREFIX;
@@ -45,19 +44,16 @@ const SET_GROUP_ID: u16 = 0o2000;
 
 impl AsyncOp {
     /// Whether this change may be asynchronous. Changes of names may, and so may changes of attributes other than the
-    /// size. From feature level 2, so may a size reservation, which covers writes that the mount acknowledged before
-    /// the volume's limit was lowered. From level 3, so may a truncation to zero. From level 4, so may hard links, and
-    /// small extended attributes and ACLs. An open policy may not, because it recalls the lease.
-    pub fn is_possible(&self, level: Level) -> bool {
+    /// size. So may a size reservation, which covers writes that the mount acknowledged before the volume's limit was
+    /// lowered, and a truncation to zero, hard links, and small extended attributes and ACLs. An open policy may not,
+    /// because it recalls the lease. `apply` depends on this.
+    pub fn is_possible(&self) -> bool {
         match &self.mutation {
-            Mutation::Reserve { .. } => level.has(Feature::Overdrafts),
+            Mutation::Reserve { .. } | Mutation::Rewrite { .. } => true,
             Mutation::Create { .. } => self.inode != InodeId(0),
             Mutation::Rename { mode: RenameMode::Whiteout { .. } | RenameMode::ReplaceFound(_), .. } => false,
             Mutation::Unlink { .. } | Mutation::RemoveDirectory { .. } | Mutation::Rename { .. } => true,
-            Mutation::SetAttributes { set, .. } => {
-                set.size.is_none_or(|size| size == 0 && level.has(Feature::StagedContent))
-            }
-            Mutation::Rewrite { .. } => level.has(Feature::StagedContent),
+            Mutation::SetAttributes { set, .. } => set.size.is_none_or(|size| size == 0),
             Mutation::SetXattr { name, .. } | Mutation::RemoveXattr { name, .. } if name.starts_with(XATTR_PREFIX) => {
                 false
             }
@@ -66,7 +62,7 @@ impl AsyncOp {
             {
                 false
             }
-            other => other.is_link_or_xattr() && level.has(Feature::AsyncLinksAndXattrs),
+            other => other.is_link_or_xattr(),
         }
     }
 

@@ -250,11 +250,11 @@ pub enum Peek {
 }
 
 impl Peek {
-    /// What the cluster must have to answer it.
-    pub fn feature(&self) -> Feature {
+    /// The feature that the cluster must have to answer it.
+    pub fn feature(&self) -> Option<Feature> {
         match self {
-            Self::Lookup(_) | Self::Attributes(_) | Self::Settled(_) | Self::Entries { .. } => Feature::ChangeFeeds,
-            Self::Listing { .. } | Self::Closed(_) => Feature::DefaultNotify,
+            Self::Lookup(_) | Self::Attributes(_) | Self::Settled(_) | Self::Entries { .. } => None,
+            Self::Listing { .. } | Self::Closed(_) => Some(Feature::DefaultNotify),
         }
     }
 }

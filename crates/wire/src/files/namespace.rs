@@ -776,80 +776,14 @@ impl Mutation {
         )
     }
 
-    /// The features that the cluster must have for this mutation, the oldest first.
-    pub fn features(&self) -> impl Iterator<Item = Feature> {
-        [
-            self.level_2_feature(),
-            self.level_3_feature(),
-            self.level_4_feature(),
-            self.level_5_feature(),
-            self.level_6_feature(),
-        ]
-        .into_iter()
-        .flatten()
-    }
-
-    fn level_2_feature(&self) -> Option<Feature> {
-        match self {
-            Self::Acquire { .. } | Self::Release { .. } => Some(Feature::WriteLeases),
-            Self::Count { .. } | Self::Resize { .. } => Some(Feature::BlockCounts),
-            Self::CommitSizes { .. } => Some(Feature::SizeCommitBatches),
-            _ => self.leaves_whiteout().then_some(Feature::Whiteouts),
-        }
-    }
-
-    fn level_3_feature(&self) -> Option<Feature> {
-        match self {
-            Self::Guard { .. } => Some(Feature::Guards),
-            Self::RemoveFoundDirectory { .. } | Self::Rename { mode: RenameMode::ReplaceFound(_), .. } => {
-                Some(Feature::ConditionalRemovals)
-            }
-            Self::Regain(_) => Some(Feature::Replay),
-            Self::TakeTurn { .. } => Some(Feature::Turns),
-            Self::Stage { .. } | Self::Rewrite { .. } | Self::Create { node: NewNode::Written(_), .. } => {
-                Some(Feature::StagedContent)
-            }
-            Self::SetAttributes { set, .. } | Self::Resize { set, .. } if set.only_clears_set_ids() => {
-                Some(Feature::RelativeModes)
-            }
-            Self::CommitSize { mtime: MTIME_UNCHANGED, .. } => Some(Feature::UntimedSizeCommits),
-            Self::CommitSizes { sizes } if sizes.iter().any(|size| size.mtime == MTIME_UNCHANGED) => {
-                Some(Feature::UntimedSizeCommits)
-            }
-            Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.level_3_feature()),
-            _ => None,
-        }
-    }
-
-    fn level_4_feature(&self) -> Option<Feature> {
-        match self {
-            Self::RegainShared(..) => Some(Feature::Footprints),
-            Self::CommitAndClose(_) => Some(Feature::SizedCloses),
-            Self::AsyncOps { changes, .. } if changes.iter().any(|change| change.mutation.is_link_or_xattr()) => {
-                Some(Feature::AsyncLinksAndXattrs)
-            }
-            _ => None,
-        }
-    }
-
-    fn level_5_feature(&self) -> Option<Feature> {
-        match self {
-            Self::SetXattr { name, .. } if name == crate::open::WAL_INDEX_XATTR => Some(Feature::GuardWaits),
-            Self::ReserveAppend { .. } => Some(Feature::Takings),
-            Self::RegainShared(_, footprint) if footprint.rule().is_some() => Some(Feature::Takings),
-            Self::FenceStrictly => Some(Feature::StrictFences),
-            Self::Declare(_) => Some(Feature::TrackedOverwrites),
-            _ => None,
-        }
-    }
-
-    fn level_6_feature(&self) -> Option<Feature> {
+    /// The feature that the cluster must have for this mutation.
+    pub fn feature(&self) -> Option<Feature> {
         match self {
             Self::Create { node: NewNode::PlainFile, .. } => Some(Feature::HeldNames),
             Self::TakeFile { .. }
             | Self::HonorPageGuards
             | Self::Guard { guard: Some(Guard::Pages(_) | Guard::Overwrites), .. } => Some(Feature::FileTurns),
-            Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.level_6_feature()),
+            Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.feature()),
             _ => None,
         }
     }

@@ -323,12 +323,9 @@ impl ScheduleRequest {
         }
     }
 
-    /// The feature that it needs besides [`Feature::Schedules`].
+    /// The feature that it needs.
     pub fn feature(&self) -> Option<Feature> {
         match self {
-            Self::Repositories | Self::SetRepository { .. } => Some(Feature::TargetRepositories),
-            Self::TargetTasks | Self::SetTargetTask { .. } => Some(Feature::TargetTasks),
-            Self::Standbys { .. } | Self::ChangeStandby { .. } => Some(Feature::Standbys),
             Self::TargetStates | Self::DefineTarget { .. } | Self::Place(_) | Self::UseRepository(_) => {
                 Some(Feature::BackupPlaces)
             }

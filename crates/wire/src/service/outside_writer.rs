@@ -4,7 +4,6 @@
 //! generation of its instance, and in each snapshot, as a label. So shard 0 can refuse a writer that was replaced and
 //! still runs.
 
-use crate::level::Feature;
 use crate::metadata::ClientRecord;
 use crate::snapshot::Snapshot;
 use crate::{moves, standby};
@@ -32,14 +31,6 @@ impl OutsideWriter {
         match self {
             Self::Follower => standby::FOLLOWER_INSTANCE,
             Self::Mover => moves::MOVER_INSTANCE,
-        }
-    }
-
-    /// The feature from which an ended attempt leaves nothing behind: no late snapshot, and no session that may resume.
-    pub fn confined_from(self) -> Feature {
-        match self {
-            Self::Follower => Feature::StrictAttempts,
-            Self::Mover => Feature::Moves,
         }
     }
 

@@ -8,7 +8,6 @@
 //! the mount lists only the logs and directories in which it has seen other hosts at work.
 
 use crate::extensions::{Extension, Extensions, tag};
-use crate::level::Feature;
 use holdfast_types::{FileName, InodeId, LogIndex, Sequence, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -52,11 +51,6 @@ impl Footprint {
     /// Its rule, if it has one. One that cannot be decoded counts as the strictest.
     pub fn rule(&self) -> Option<ResumeRule> {
         self.extensions.get().unwrap_or(Some(ResumeRule { is_strict: true, mutated_at: LogIndex(0) }))
-    }
-
-    /// The newest feature that it needs.
-    pub fn feature(&self) -> Feature {
-        if self.rule().is_some() { Feature::Takings } else { Feature::Footprints }
     }
 
     /// The inodes of the shared logs and directories.

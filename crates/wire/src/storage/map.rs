@@ -7,7 +7,7 @@
 
 use crate::branches::Breaks;
 use crate::extensions::{Extension, Extensions, tag};
-use crate::level::{Feature, Level};
+use crate::level::Level;
 use crate::service_terms::ServiceTerms;
 use holdfast_types::{
     DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, PoolId, ServerId, SessionId, SetId, ShardId,
@@ -242,14 +242,10 @@ impl ClusterMap {
             && view.in_sync.len() >= self.replicas_of(group).min(homes.len())
     }
 
-    /// Whether a primary's release may not show that a disk lacks the group's given-up blocks. A primary of release 0.4.0
-    /// does not look for them, and below feature level 4 nothing records a loss.
-    pub fn may_hide_loss(&self, group: GroupId) -> bool {
-        let may_have_lost = match self.level().has(Feature::GivenUpBlocks) {
-            true => self.breaks.given_up.contains_key(&group.set()),
-            false => self.replicas_of(group) == 1,
-        };
-        may_have_lost && !self.level().has(Feature::TakingBack) && self.view(group).is_some_and(|it| !it.is_dormant())
+    /// Whether the cluster has formed at a level that this build does not serve. Only a leader of the previous release
+    /// gives out such a map. Storage nodes and mounts do not use it, and wait for the upgrade to be finalized.
+    pub fn is_too_old(&self) -> bool {
+        (1..Level::LOWEST.0).contains(&self.feature_level) && !self.views.is_empty()
     }
 
     /// Whether any shard has still to [mark](crate::loss) what a group has lost.

@@ -40,11 +40,6 @@ impl ServiceTerms {
     pub fn merge(&mut self, other: &Self) {
         *self = other.iter().fold(std::mem::take(self), |terms, (shard, term)| terms.with(shard, term));
     }
-
-    /// What a release that knows one shard can decode. `None` if that is all there is.
-    pub fn released(&self) -> Option<Self> {
-        (!self.further.is_empty()).then(|| self.first.into())
-    }
 }
 
 impl From<Term> for ServiceTerms {
@@ -104,7 +99,6 @@ mod tests {
         let mut several = one.clone().with(ShardId(3), Term(7)).with(ShardId(2), Term(0));
         several.merge(&ServiceTerms::default().with(ShardId(3), Term(5)));
         assert_eq!([1, 2, 3, 4].map(|shard| several.of(ShardId(shard)).0), [300, 0, 7, 0]);
-        assert_eq!((several.released(), one.released()), (Some(one.clone()), None));
         for terms in [one, several] {
             let followed = (terms, 9_u8);
             assert_eq!(decode::<(ServiceTerms, u8)>(&encode(&followed)).unwrap(), followed);

@@ -24,10 +24,14 @@ pub(in crate::fs) fn is_wal_index(name: &FileName) -> bool {
     name.as_bytes().ends_with(b"-shm")
 }
 
-/// The call that makes a file exclusive. From feature level 5, the file also gets the default wait.
-fn make_exclusive(volume: &dyn Volume, inode: InodeId, mode: XattrMode) -> Call {
-    let name = if volume.has_feature(Feature::GuardWaits) { WAL_INDEX_XATTR } else { OPEN_XATTR };
-    Call::SetXattr { inode, name: Bytes::from_static(name), value: OpenRule::Exclusive.to_string().into(), mode }
+/// The call that makes a file exclusive. The file also gets the default wait.
+fn make_exclusive(inode: InodeId, mode: XattrMode) -> Call {
+    Call::SetXattr {
+        inode,
+        name: Bytes::from_static(WAL_INDEX_XATTR),
+        value: OpenRule::Exclusive.to_string().into(),
+        mode,
+    }
 }
 
 /// Sets the open policy of WAL indexes.
@@ -48,7 +52,7 @@ impl WalIndexes {
 
     /// Makes an index that was just created and opened as `handle` exclusive, then calls `then`.
     pub fn guard_new(&self, reply: Reply, inode: InodeId, handle: HandleId, then: impl FnOnce(Reply) + Send + 'static) {
-        let call = make_exclusive(&*self.volume, inode, XattrMode::Set);
+        let call = make_exclusive(inode, XattrMode::Set);
         if !self.volume.cache_ttl().is_zero() {
             // The volume's only mount need not wait for the commit. A host that arrives before the commit sets the rule
             // itself before it opens the file.
@@ -68,7 +72,6 @@ impl WalIndexes {
     /// Makes an existing index exclusive, unless `shared` was set on it; then calls `then`.
     pub fn guard_existing(&self, reply: Reply, inode: InodeId, then: impl FnOnce(Reply) + Send + 'static) {
         let calls = self.calls.clone();
-        let volume = self.volume.clone();
         let call = Call::GetXattr { inode, name: Bytes::from_static(OPEN_XATTR) };
         self.calls.ask(reply, call, move |reply, answered| {
             let is = |rule: OpenRule| matches!(&answered, Answered::Bytes(value) if *value == rule.to_string());
@@ -77,7 +80,7 @@ impl WalIndexes {
             }
             // `single-writer` is not enough, because SQLite opens the index read-only if it cannot write to it.
             let mode = if is(OpenRule::SingleWriter) { XattrMode::Set } else { XattrMode::Create };
-            calls.ask_all(reply, make_exclusive(&*volume, inode, mode), |reply, result| match result {
+            calls.ask_all(reply, make_exclusive(inode, mode), |reply, result| match result {
                 Ok(_) | Err(ClientError::Namespace(NamespaceError::Exists)) => then(reply),
                 Err(error) => reply.error(errno::of_client(&error)),
             });

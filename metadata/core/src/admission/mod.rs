@@ -41,10 +41,8 @@ use crate::report::Report;
 use crate::volumes::Volumes;
 use history::Recorder;
 use holdfast_types::{InjectedBug, Instant, LogIndex, NodeId, ServerId, ShardId, Term, prng};
-use holdfast_wire::build::Build;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::{HistoryReport, Mark, Run, ShardHistory, Trust};
-use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::shards::ShardWitness;
 use resume::{Outlook, Resume, Wait};
@@ -118,8 +116,6 @@ struct Peer {
     floors: [Option<LogEnd>; 2],
     /// The highest run number of this server that the peer has seen.
     seen_run: u64,
-    /// It runs a release that sends no reports.
-    released: bool,
     /// The shards in which it counts as lost, and is not waited for.
     waived: Option<Scope>,
 }
@@ -368,7 +364,7 @@ impl ServerAdmission {
         if self.is_reverted(&report.seen, &shards) {
             // The reports so far, and the nonce that they echo, belong to the abandoned history.
             self.nonce = prng::mix(self.nonce ^ report.nonce ^ now.0).max(1);
-            self.peers.retain(|_, peer| peer.released);
+            self.peers.clear();
             self.compare_again(&mut shards, out);
         }
         let peer = self.peers.entry(from).or_default();
@@ -377,7 +373,6 @@ impl ServerAdmission {
         }
         peer.nonce = report.nonce;
         peer.heard = self.ticks;
-        peer.released = false;
         if report.run.is_none() && std::mem::replace(&mut peer.restarted, report.nonce) != report.nonce {
             shards.0.probe_again(from);
             shards.1.probe_again(from);
@@ -492,16 +487,6 @@ impl ServerAdmission {
         self.advance(&mut shards, out);
     }
 
-    /// A peer has connected. Until the upgrade is finalized, a server of release 0.1, which cannot report, counts as a
-    /// running witness.
-    pub(crate) fn connected(&mut self, from: Caller, build: Build, level: Level) {
-        let Caller::Server(from) = from else { return };
-        let released = !build.knows(Feature::Witnesses) && !level.has(Feature::Witnesses);
-        if from != self.me && (released || self.peers.contains_key(&from)) {
-            self.peers.entry(from).or_default().released = released;
-        }
-    }
-
     /// Handles the operator's declaration that servers are lost. Has no effect if this server is not waiting. A peer
     /// that reports again no longer counts as lost.
     pub(crate) fn waive(&mut self, lost: &[ServerId], mut shards: Shards<'_>, out: &mut Vec<Effect>) {
@@ -586,7 +571,7 @@ impl ServerAdmission {
     /// Whether the server may begin its run.
     fn has_compared(&self, is_sharded: bool) -> bool {
         if !self.roster.is_known() {
-            return self.peers.values().any(|peer| peer.released);
+            return false;
         }
         let listens = self.found_run.number > 0 && self.ticks < SOLE_VOTER_TICKS
             || self.is_copy() && self.ticks < SOLE_COPY_TICKS
@@ -610,7 +595,6 @@ impl ServerAdmission {
 
     fn witness(&self, shard: usize, id: ServerId) -> Witness {
         match self.peers.get(&id) {
-            Some(Peer { released: true, .. }) => Witness::Reported(Trust::Current),
             Some(Peer { trust: Some(trust), .. }) => Witness::Reported(*trust),
             Some(peer) if peer.is_waived_in(shard) => Witness::Waived,
             Some(_) | None => Witness::Silent,
@@ -631,9 +615,6 @@ impl ServerAdmission {
     fn send(&self, to: ServerId, shards: &Shards<'_>, out: &mut Vec<Effect>) {
         let peer = self.peers.get(&to);
         let history = self.recorder.history();
-        if peer.is_some_and(|peer| peer.released) {
-            return;
-        }
         let report = HistoryReport {
             from_incarnation: self.incarnation,
             to_incarnation: shards.0.machine.servers.get(&to).map_or(0, |row| row.incarnation),

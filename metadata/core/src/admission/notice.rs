@@ -6,6 +6,7 @@ use super::witnesses::Obstacle;
 use crate::api::{Caller, TICK};
 use holdfast_types::{ServerId, ShardId, readable};
 use holdfast_wire::history::Trust;
+use holdfast_wire::level::Level;
 
 /// Why a server has to compare its history.
 pub(super) fn cause(trust: Trust) -> &'static str {
@@ -106,7 +107,7 @@ fn prospect(outlook: Option<Outlook>) -> String {
             return format!("To resume without them, it must hear from {missing} more storage {nodes}. ");
         }
         Some(Outlook::Never) => "`resume-after` is \"never\"".to_owned(),
-        Some(Outlook::LevelTooLow) => "the cluster is below feature level 3".to_owned(),
+        Some(Outlook::LevelTooLow) => format!("the cluster is below feature level {}", Level::LOWEST),
         Some(Outlook::Blocked(Obstacle::Suspect(id))) => {
             format!("the directory of metadata server {} may be out of date", id.0)
         }

@@ -10,7 +10,7 @@ use crate::api::ticks;
 use crate::cluster::Cluster;
 use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::extensions::Extensions;
-use holdfast_wire::level::Feature;
+use holdfast_wire::level::Level;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use std::time::Duration;
 pub(super) enum Outlook {
     /// The configuration forbids it.
     Never,
-    /// Storage nodes keep no watermark at this feature level.
+    /// The storage nodes of so old a cluster may have no watermark.
     LevelTooLow,
     Blocked(Obstacle),
     /// It will, in this many ticks.
@@ -65,7 +65,7 @@ impl Resume {
         wait: Wait,
     ) -> Outlook {
         let Some(delay) = self.delay else { return Outlook::Never };
-        if !machine.level().has(Feature::Watermarks) {
+        if machine.level() < Level::LOWEST {
             return Outlook::LevelTooLow;
         }
         let is_neighbour = |id: &ServerId| machine.servers.contains_key(id) && machine.shard_of(*id) != self.shard;

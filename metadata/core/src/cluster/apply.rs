@@ -13,13 +13,13 @@ use super::{Cluster, hosts, moves, snapshots, timeline};
 use crate::command::{ClusterCommand, Command, ShardCommand};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::{Context, Machine, Output};
+use crate::revisions::Revision;
 use crate::tables::cluster as rows;
 use crate::tables::level::ensure_known;
 use crate::tables::number_at;
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View as TableView};
 use holdfast_types::{GroupId, NodeId, ServerId, SessionId, ShardId, Term};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 
 impl Machine for Cluster {
@@ -216,7 +216,7 @@ impl Cluster {
                 Ok(Response::Done)
             }
             ShardCommand::Place { shard, .. }
-                if self.level().has(Feature::AbandonedShards) && self.voters_of(*shard).is_empty() =>
+                if Revision::AbandonedShards.holds_at(self.level()) && self.voters_of(*shard).is_empty() =>
             {
                 let reason = format!("metadata shard {} has just been abandoned; try again", shard.0);
                 Err(Fail::Refused(MetadataError::Unavailable { reason }))

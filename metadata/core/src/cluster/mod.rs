@@ -37,6 +37,7 @@ mod volumes;
 use crate::command::{NodeChange, ViewChange, ViewStep, home};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::session_table::{InVolume, SessionTable};
 use crate::tables::cluster::{self as rows, GroupRow, LastWritableRow, LiveRow, NodeRow, ServerRow, SettingsRow};
 use crate::tables::level::ensure_known;
@@ -55,7 +56,7 @@ use holdfast_types::{
 };
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::evidence::NodeEvidence;
-use holdfast_wire::level::{Feature, Level};
+use holdfast_wire::level::Level;
 use holdfast_wire::map::{NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::open::OpenPolicy;
@@ -290,7 +291,7 @@ impl Cluster {
         let before = &self.groups.get(group).expect("the group's view is being changed").view;
         let row =
             views::next_last_writable(self.last_writable.get(&group), before, next, steps, self.min_in_sync(group));
-        if let Some(row) = row.filter(|_| self.level().has(Feature::GroupRecovery)) {
+        if let Some(row) = row.filter(|_| Revision::GroupRecovery.holds_at(self.level())) {
             txn.put(rows::last_writable(group), &row);
             self.last_writable.insert(group, row);
         } else if self.last_writable.remove(&group).is_some() {

@@ -5,7 +5,6 @@ use super::observation::{Observation, server_subject, some_of};
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{ServerPlace, ServerRecord, ServerStatus};
 use holdfast_wire::health::{CLUSTER, Finding, Severity};
-use holdfast_wire::level::Feature;
 use holdfast_wire::shards::ShardSummary;
 use std::collections::BTreeSet;
 
@@ -141,7 +140,7 @@ fn leaderless(seen: &Observation, shard: &ShardSummary, servers: &[&ServerRecord
         shard.servers.contains(&server.id) && !matches!(server.place, ServerPlace::Joining { .. })
     };
     match servers.iter().filter(has_voted).find(|server| seen.unheard.contains(&server.id)) {
-        Some(lost) if seen.empty_shards.contains(&shard.id) && seen.level.has(Feature::AbandonedShards) => {
+        Some(lost) if seen.empty_shards.contains(&shard.id) => {
             action += " The shard has no volumes. If that majority is lost, abandon the shard: ";
             action += &format!("holdfast admin metadata remove {}", lost.id.0);
         }

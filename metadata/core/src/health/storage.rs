@@ -6,7 +6,6 @@ use holdfast_types::{DiskId, NodeId, SetId, readable};
 use holdfast_wire::admin::{DiskStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
 use holdfast_wire::evidence::{BlockedGroups, Risk};
 use holdfast_wire::health::{CLUSTER, Finding, Severity, volume_subject};
-use holdfast_wire::level::{Feature, Level};
 
 /// The action for a node that is down because of a disk.
 pub const DISK_FIRST: &str =
@@ -24,7 +23,7 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
         }
     }
     let absent: Vec<NodeId> = seen.status.storage.iter().filter(|it| !it.alive).map(|it| it.id).collect();
-    findings.extend(seen.kept.iter().map(|(disk, groups)| kept(seen.level, &absent, *disk, groups.len())));
+    findings.extend(seen.kept.iter().map(|(disk, groups)| kept(&absent, *disk, groups.len())));
     if !seen.unmarked.is_empty() {
         let summary =
             format!("{} groups were given up, and the data that they lack is being marked", seen.unmarked.len());
@@ -107,13 +106,8 @@ fn down(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
             "It may have the only copy of data that is lost or was given up.",
             format!("Start it, and it keeps that data. If it is lost for good, run: {remove}"),
         )
-    } else if seen.level.has(Feature::GivenUpBlocks) {
-        ("None: its data is on other nodes.", format!("Start it, or run: {remove}"))
     } else {
-        (
-            "None, unless its data was given up, which this feature level does not record.",
-            format!("Start it, or run: {remove}"),
-        )
+        ("None: its data is on other nodes.", format!("Start it, or run: {remove}"))
     };
     Some(Finding { severity: Severity::Warning, effect: effect.into(), action, ..finding })
 }
@@ -128,19 +122,11 @@ fn is_data_missing(seen: &Observation) -> bool {
         || seen.status.storage.iter().filter(|node| node.alive).any(has_damage)
 }
 
-fn kept(level: Level, down: &[NodeId], (node, disk): (NodeId, DiskId), groups: usize) -> Finding {
+fn kept(down: &[NodeId], (node, disk): (NodeId, DiskId), groups: usize) -> Finding {
     let subject = disk_subject(node, disk);
     let summary = format!("{subject} has blocks that were given up, in {groups} groups");
-    let action = match level.has(Feature::TakingBack) {
-        true => {
-            "Take them back, which replaces no later write. They may be outdated; with --drop they are deleted \
-             instead: holdfast admin storage salvage"
-        }
-        false => {
-            "`admin storage salvage --drop` deletes them, so that the disk serves again. To take them back instead, first \
-             finish the upgrade: holdfast admin upgrade finalize"
-        }
-    };
+    let action = "Take them back, which replaces no later write. They may be outdated; with --drop they are deleted \
+                  instead: holdfast admin storage salvage";
     let down: Vec<String> = down.iter().copied().map(node_subject).collect();
     let first = match down.as_slice() {
         [] => String::new(),
@@ -364,12 +350,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_advice_for_a_kept_disk_begins_with_the_nodes_that_are_down_and_fits_the_level() {
-        let action = |level, down: &[NodeId]| kept(level, down, (NodeId(1), DiskId(1)), 2).action;
-        assert!(action(Level::V5, &[]).starts_with("Take them back"));
-        let waits = action(Level::V5, &[NodeId(3)]);
+    fn the_advice_for_a_kept_disk_begins_with_the_nodes_that_are_down() {
+        let action = |down: &[NodeId]| kept(down, (NodeId(1), DiskId(1)), 2).action;
+        assert!(action(&[]).starts_with("Take them back"));
+        let waits = action(&[NodeId(3)]);
         assert!(waits.starts_with("First start storage node 3") && waits.ends_with("holdfast admin storage salvage"));
-        let before = action(Level::V4, &[]);
-        assert!(before.contains("salvage --drop") && before.ends_with("holdfast admin upgrade finalize"), "{before}");
     }
 }

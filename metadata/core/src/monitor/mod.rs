@@ -16,6 +16,7 @@ mod roster;
 mod tracker;
 mod usage;
 
+use holdfast_wire::level::Level;
 pub(crate) use own::Condition;
 use usage::deleted;
 pub(crate) use usage::usage;
@@ -37,7 +38,6 @@ use holdfast_wire::admin::{AdminRequest, ServerPlace};
 use holdfast_wire::encryption::Directories;
 use holdfast_wire::events::{Actor, ClusterEvent, EventPage};
 use holdfast_wire::health::{DiskReports, Finding, Health, Severity};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::refusals::Refusals;
@@ -135,13 +135,13 @@ impl Monitor {
 
     /// The recorded events after a position, and those that wait here.
     pub(crate) fn events(&self, cluster: &Replica<Cluster>, after: u64) -> EventPage {
-        let complete = cluster.is_ready_to_lead() && cluster.machine.level().has(Feature::RecordedEvents);
+        let complete = cluster.is_ready_to_lead() && cluster.machine.level() >= Level::LOWEST;
         EventPage { recorded: cluster.machine.events.after(after), pending: self.outbox.all(), complete }
     }
 
-    /// The next events to record, if the feature level allows it.
+    /// The next events to record, once the cluster has a feature level.
     pub(crate) fn unrecorded(&self, cluster: &Cluster) -> Option<Vec<ClusterEvent>> {
-        cluster.level().has(Feature::RecordedEvents).then(|| self.outbox.batch())?
+        (cluster.level() >= Level::LOWEST).then(|| self.outbox.batch())?
     }
 
     /// Sees a request that a leader is about to handle.

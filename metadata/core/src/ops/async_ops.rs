@@ -7,10 +7,12 @@
 
 use super::Op;
 use crate::error::{Applied, Fail};
+use crate::revisions::Revision;
 use holdfast_types::{FileName, InodeId, LogIndex, check};
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, NUMBERS_MARGIN, NUMBERS_MAX};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 
@@ -19,9 +21,9 @@ impl Op<'_, '_> {
     pub(super) fn apply_async_ops(&mut self, first: u64, changes: &[AsyncOp], at: LogIndex) -> Applied<Outcome> {
         let level = self.txn.level()?;
         let needs_inode_leases = !self.rights.has(Rights::CHANGE);
-        if (needs_inode_leases && !level.has(Feature::WriteLeases))
+        if (needs_inode_leases && !Revision::WriteLeases.holds_at(level))
             || changes.len() > ASYNC_BATCH_MAX
-            || !changes.iter().all(|change| change.is_possible(level))
+            || !changes.iter().all(|change| change.is_possible() && was_asynchronous(&change.mutation, level))
         {
             return Err(NamespaceError::Invalid.into());
         }
@@ -98,7 +100,7 @@ impl Op<'_, '_> {
         };
         // Several sessions cannot count down one limit.
         let can_promise = self.rights.has(Rights::COUNT_QUOTA)
-            || (row.record.inodes_max.is_none() && self.txn.level()?.has(Feature::WriteLeases));
+            || (row.record.inodes_max.is_none() && Revision::WriteLeases.holds_at(self.txn.level()?));
         let count = if can_promise && has_space { count.min(NUMBERS_MAX) } else { 0 };
         let first = row.inode_next;
         if count > 0 {
@@ -106,5 +108,15 @@ impl Op<'_, '_> {
             self.txn.put(crate::tables::volume::key(self.volume), &row);
         }
         Ok(Outcome::Numbers { first, count })
+    }
+}
+
+/// Whether a change that may be asynchronous now could be so at `level`.
+fn was_asynchronous(mutation: &Mutation, level: Level) -> bool {
+    match mutation {
+        Mutation::Reserve { .. } => Revision::Overdrafts.holds_at(level),
+        Mutation::SetAttributes { set, .. } => set.size.is_none() || Revision::StagedContent.holds_at(level),
+        Mutation::Rewrite { .. } => Revision::StagedContent.holds_at(level),
+        other => !other.is_link_or_xattr() || Revision::AsyncLinksAndXattrs.holds_at(level),
     }
 }

@@ -8,6 +8,7 @@ use super::{InodeRow, Op, settle_bounds};
 use crate::block_pages::{BlockMap, Edited};
 use crate::command::Recounted;
 use crate::error::Applied;
+use crate::revisions::Revision;
 use crate::tables::blocks::{self as table, RecountRow};
 use crate::tables::inode::{self, blocks};
 use crate::tables::mark;
@@ -15,7 +16,6 @@ use holdfast_types::InodeId;
 use holdfast_wire::allocation::Allocation;
 use holdfast_wire::blocks::Count;
 use holdfast_wire::chunk::ByteRange;
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 
 /// Applies `Mutation::Count`.
@@ -82,7 +82,7 @@ pub(crate) fn grow(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow, size
 
 /// Sets the `sparse` flag. From feature level 2, a hole that no mount has reported counts as used.
 pub(super) fn set_sparse(op: &Op<'_, '_>, row: &mut InodeRow) -> Applied<()> {
-    if !row.sparse && op.txn.level()?.has(Feature::BlockCounts) {
+    if !row.sparse && Revision::BlockCounts.holds_at(op.txn.level()?) {
         row.set_allocation(Allocation::Full);
     }
     row.sparse = true;
@@ -92,7 +92,7 @@ pub(super) fn set_sparse(op: &Op<'_, '_>, row: &mut InodeRow) -> Applied<()> {
 /// Follows a size commit. `is_counted`: the mount has had its writes counted, which those of release 0.1.0 never do.
 pub(super) fn on_size_committed(op: &mut Op<'_, '_>, inode: InodeId, row: &InodeRow, is_counted: bool) -> Applied<()> {
     if (row.allocation().is_mapped() && !is_counted)
-        || (row.awaits_recount() && op.txn.level()?.has(Feature::BlockCounts))
+        || (row.awaits_recount() && Revision::BlockCounts.holds_at(op.txn.level()?))
     {
         request_recount(op, inode)?;
     }

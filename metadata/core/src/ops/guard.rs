@@ -6,10 +6,10 @@
 
 use super::{Op, obstacles};
 use crate::error::Applied;
+use crate::revisions::Revision;
 use crate::tables::{mark, taking};
 use holdfast_types::{InodeId, SessionId};
 use holdfast_wire::guard::{GUARDED_RANGES_MAX, Guard, Intent};
-use holdfast_wire::level::Feature;
 use holdfast_wire::lock::Lock;
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
 use holdfast_wire::open::Access;
@@ -58,10 +58,10 @@ impl Op<'_, '_> {
 
     /// Refuses a lock on a file that another session uses as shared memory, unless it only serves to read the file.
     pub(super) fn may_lock(&self, inode: InodeId, lock: &Lock) -> Applied<()> {
-        if lock.shares_whole_file() && self.txn.level()?.has(Feature::ReaderLocks) && !self.is_writer(inode)? {
+        if lock.shares_whole_file() && Revision::ReaderLocks.holds_at(self.txn.level()?) && !self.is_writer(inode)? {
             return Ok(());
         }
-        if !self.txn.level()?.has(Feature::Guards)
+        if !Revision::Guards.holds_at(self.txn.level()?)
             || obstacles(self.txn, self.volume, inode, self.session, Intent::Lock)?.is_empty()
         {
             return Ok(());

@@ -8,6 +8,7 @@
 use super::lease_rows::{holder, is_turn, remove};
 use super::{InodeRow, Op, policy, writers};
 use crate::error::Applied;
+use crate::revisions::Revision;
 use crate::tables::absence::ReplayRow;
 use crate::tables::lease::{self, LeaseRow};
 use crate::tables::session::{self, SessionRow};
@@ -15,7 +16,6 @@ use crate::tables::{absence, inode, lock, mark};
 use bytes::Bytes;
 use holdfast_types::{InodeId, LogIndex, SessionId, check};
 use holdfast_wire::lease::{BATCH_MAX, Release, Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
 use holdfast_wire::open::OpenRule;
 
@@ -160,7 +160,7 @@ impl Op<'_, '_> {
     /// a read lease for one on the data.
     fn has_replayed_beside_writer(&self, inode: InodeId) -> Applied<bool> {
         let has_replayed = matches!(self.txn.get(&absence::replay(self.session))?, Some(ReplayRow::Granted { .. }));
-        if !has_replayed || !self.txn.level()?.has(Feature::Takings) {
+        if !has_replayed || !Revision::Takings.holds_at(self.txn.level()?) {
             return Ok(false);
         }
         Ok(writers(self.txn, self.volume, inode)?.iter().any(|writer| *writer != self.session))

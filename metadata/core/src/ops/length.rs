@@ -8,11 +8,11 @@
 
 use super::{InodeRow, Op, block_map, settle_bounds};
 use crate::error::{Applied, Fail};
+use crate::revisions::Revision;
 use crate::tables::mark;
 use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::{Generation, InodeId, SessionId, Timestamp, check};
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::{
     Attributes, FileKind, MTIME_UNCHANGED, NamespaceError, Outcome, SIZE_COMMITS_MAX, SizeCommit, without_set_ids,
@@ -126,7 +126,7 @@ impl Op<'_, '_> {
             return Ok(current);
         }
         let is_overtaken = done.mtime < current && current <= self.stamp;
-        if is_overtaken && self.txn.level()?.has(Feature::OrderedWriteTimes) && !self.is_sole_writer(inode)? {
+        if is_overtaken && Revision::OrderedWriteTimes.holds_at(self.txn.level()?) && !self.is_sole_writer(inode)? {
             return Ok(Timestamp::from_nanos(current.as_nanos() + 1));
         }
         Ok(done.mtime)

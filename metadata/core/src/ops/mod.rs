@@ -44,6 +44,7 @@ pub(crate) use query::answer as query;
 use crate::block_pages::BlockMap;
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::entry::{self, CookieRow, EntryRow};
 use crate::tables::inode::{self, Charges, InodeRow, blocks};
 use crate::tables::volume::{self, VolumeRow};
@@ -52,7 +53,6 @@ use crate::txn::Txn;
 use holdfast_types::limits::{BLOCK_BYTES, LINKS_MAX};
 use holdfast_types::{FileName, InjectedBugs, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError};
 use holdfast_wire::open::Access;
 use holdfast_wire::volume::Limits;
@@ -208,7 +208,7 @@ impl<'t, 'a> Op<'t, 'a> {
 
     /// An inode's ctime after a change at `at`. It never goes back, except from level 2 on if a wrong clock had set it.
     fn ctime_after(&self, ctime: Timestamp, at: Timestamp) -> Applied<Timestamp> {
-        let is_wrong = ctime.is_far_ahead_of(self.stamp) && self.txn.level()?.has(Feature::ClockCorrection);
+        let is_wrong = ctime.is_far_ahead_of(self.stamp) && Revision::ClockCorrection.holds_at(self.txn.level()?);
         Ok(if is_wrong { at } else { ctime.max(at) })
     }
 

@@ -6,12 +6,12 @@
 use super::{InodeRow, Op, lease_rows, obstacles, settle_bounds};
 use crate::error::Applied;
 use crate::leftovers;
+use crate::revisions::Revision;
 use crate::tables::{inode, mark};
 use bytes::Bytes;
 use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId, check};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome};
 use holdfast_wire::open::Access;
 
@@ -97,7 +97,7 @@ impl Op<'_, '_> {
         if let [(_, value)] = &openers[..]
             && value == mark::WRITES
             // A session that has opened the file under a read lease may lock it before it reports the open.
-            && !(self.txn.level()?.has(Feature::Takings) && self.is_locked_elsewhere(inode)?)
+            && !(Revision::Takings.holds_at(self.txn.level()?) && self.is_locked_elsewhere(inode)?)
         {
             self.grant_lease(inode.into(), Rights::DELEGATION, at)?;
         }

@@ -5,6 +5,7 @@
 
 use super::Op;
 use crate::error::Applied;
+use crate::revisions::Revision;
 use crate::tables::taking::{self, RemovalRow};
 use crate::txn::Txn;
 use holdfast_types::prng::mix;
@@ -47,6 +48,6 @@ impl Op<'_, '_> {
 
     fn may_break_locks(&self) -> Applied<bool> {
         let level = self.txn.level()?;
-        Ok(level.has(Feature::Takings) && !level.has(Feature::HeldNames) && self.has_company()?)
+        Ok(Revision::Takings.holds_at(level) && !level.has(Feature::HeldNames) && self.has_company()?)
     }
 }

@@ -2,10 +2,10 @@
 
 use super::{Op, block_map, settle_bounds};
 use crate::error::Applied;
+use crate::revisions::Revision;
 use crate::tables::{loss, mark};
 use holdfast_types::InodeId;
 use holdfast_wire::chunk::ByteRange;
-use holdfast_wire::level::Feature;
 use holdfast_wire::lost_tail;
 
 impl Op<'_, '_> {
@@ -21,7 +21,7 @@ impl Op<'_, '_> {
     pub(crate) fn index_lost(&mut self, inode: InodeId, is_lost: bool) -> Applied<()> {
         let key = loss::lost(self.volume, inode);
         match is_lost {
-            _ if !self.txn.level()?.has(Feature::LostFileIndex) => {}
+            _ if !Revision::LostFileIndex.holds_at(self.txn.level()?) => {}
             true => self.txn.put_raw(key, bytes::Bytes::new()),
             false => self.txn.remove(key),
         }
@@ -45,7 +45,7 @@ impl Op<'_, '_> {
     pub(crate) fn extend_over_stored(&mut self, inode: InodeId, size: u64, has_gaps: bool) -> Applied<()> {
         let mut row = self.file(inode)?;
         let before = row.charges();
-        if (has_gaps || row.allocation().is_mapped()) && self.txn.level()?.has(Feature::BlockCounts) {
+        if (has_gaps || row.allocation().is_mapped()) && Revision::BlockCounts.holds_at(self.txn.level()?) {
             block_map::before_resize(self, inode, &mut row, size, Some(0), false)?;
         }
         row.sparse |= has_gaps;
@@ -82,7 +82,7 @@ impl Op<'_, '_> {
     /// Has a file's purge visit the chunks up to `end`, which a truncation since the backup may have emptied.
     pub(crate) fn cover_emptied(&mut self, inode: InodeId, end: u64) -> Applied<()> {
         let mut row = self.file(inode)?;
-        if end > row.emptied_end && self.txn.level()?.has(Feature::LeftoverPurges) {
+        if end > row.emptied_end && Revision::LeftoverPurges.holds_at(self.txn.level()?) {
             row.note_emptied(0, end);
             self.put_inode(inode, &row);
         }

@@ -2,6 +2,7 @@
 
 use super::{InodeRow, Op, block_map, in_the_way};
 use crate::error::{Applied, Fail};
+use crate::revisions::Revision;
 use crate::tables::inode::{self, blocks};
 use crate::tables::{mark, purge};
 use holdfast_types::limits::FILE_BYTES_MAX;
@@ -89,7 +90,7 @@ impl Op<'_, '_> {
             "a resize waits for a reservation",
             !self.rights.has(Rights::BUFFER_DATA)
                 && in_the_way(row, self.session).next().is_some()
-                && self.txn.level()?.has(Feature::ExactResizes)
+                && Revision::ExactResizes.holds_at(self.txn.level()?)
         ) {
             return Err(Fail::Wait);
         }
@@ -109,8 +110,11 @@ impl Op<'_, '_> {
             row.emptied_end = 0;
             // The truncating session will go on writing, so its reservation carries over to the new generation. That
             // of a file with holes may reach much further than it was charged for.
-            let own =
-                if row.sparse && self.txn.level()?.has(Feature::BlockCounts) { 0 } else { row.bound_of(self.session) };
+            let own = if row.sparse && Revision::BlockCounts.holds_at(self.txn.level()?) {
+                0
+            } else {
+                row.bound_of(self.session)
+            };
             for holder in row.bound_sessions() {
                 row.unbind(holder);
                 self.txn.remove(mark::bound(holder, self.volume, inode));
@@ -133,11 +137,14 @@ impl Op<'_, '_> {
             // trim removes nothing but the chunk's cut mark. It reaches further than one under way, so it replaces that.
             self.start_trim(inode, row, row.size, extent + 1);
         }
-        row.cuts += u64::from(size < row.size || (frees_preallocated && self.txn.level()?.has(Feature::ExactResizes)));
+        row.cuts +=
+            u64::from(size < row.size || (frees_preallocated && Revision::ExactResizes.holds_at(self.txn.level()?)));
         if size == 0 {
             row.sparse = false;
             row.set_allocation(Allocation::Plain);
-        } else if blocks(size) > blocks(row.size) || (size > row.size && self.txn.level()?.has(Feature::ExactResizes)) {
+        } else if blocks(size) > blocks(row.size)
+            || (size > row.size && Revision::ExactResizes.holds_at(self.txn.level()?))
+        {
             // Also within a block, so that a metadata restore can tell unwritten bytes from truncated ones.
             block_map::set_sparse(self, row)?;
         }

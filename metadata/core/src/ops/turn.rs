@@ -11,6 +11,7 @@
 use super::obstacles::guarded_pages;
 use super::{InodeRow, Op, in_the_way, lease_rows, obstacles, overwriters, writers};
 use crate::error::{Applied, Fail};
+use crate::revisions::Revision;
 use crate::tables::mark;
 use holdfast_types::{InodeId, LogIndex, check};
 use holdfast_wire::guard::Intent;
@@ -26,7 +27,9 @@ impl Op<'_, '_> {
             Some(Reservation { generation, bound, least }) => {
                 (Rights::APPEND, self.reserve(inode, generation, bound, least)?)
             }
-            None if self.txn.level()?.has(Feature::TurnsBesideReaders) && self.inode(inode)?.kind == FileKind::File => {
+            None if Revision::TurnsBesideReaders.holds_at(self.txn.level()?)
+                && self.inode(inode)?.kind == FileKind::File =>
+            {
                 return self.take_turn_beside_readers(inode, at);
             }
             None => {

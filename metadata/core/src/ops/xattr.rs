@@ -3,12 +3,12 @@
 use super::obstacles::is_opted_out;
 use super::{InodeRow, Op, guard_wait};
 use crate::error::Applied;
+use crate::revisions::Revision;
 use crate::tables::mark;
 use bytes::Bytes;
 use holdfast_types::InodeId;
 use holdfast_types::limits::{XATTR_NAME_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
 use holdfast_wire::acl;
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome, XattrMode};
 use holdfast_wire::open::{OPEN_WAIT_XATTR, OpenPolicy, OpenRule, WAL_INDEX_XATTR, XATTR_PREFIX};
 
@@ -45,7 +45,7 @@ impl Op<'_, '_> {
             return Err(NamespaceError::TooLarge.into());
         }
         let mut row = self.inode(inode)?;
-        if name == WAL_INDEX_XATTR && row.kind == FileKind::File && self.txn.level()?.has(Feature::GuardWaits) {
+        if name == WAL_INDEX_XATTR && row.kind == FileKind::File && Revision::GuardWaits.holds_at(self.txn.level()?) {
             return self.guard_wal_index(inode, row, mode);
         }
         if name.starts_with(XATTR_PREFIX) {
@@ -111,7 +111,7 @@ impl Op<'_, '_> {
         let has_rule = row.open.and_then(OpenPolicy::own_rule).is_some();
         let is_wait = name == OPEN_WAIT_XATTR;
         // With a copy of the volume's rule `shared`, the file would lose its guards.
-        let is_only_wait = is_wait && !has_rule && self.txn.level()?.has(Feature::GuardWaits);
+        let is_only_wait = is_wait && !has_rule && Revision::GuardWaits.holds_at(self.txn.level()?);
         let exists = has_rule || (row.open.is_some() && (is_wait || value.is_none()));
         row.open = match (value, exists) {
             (Some((_, XattrMode::Create)), true) => return Err(NamespaceError::Exists.into()),

@@ -200,11 +200,6 @@ impl<M: Machine> Replica<M> {
         }
     }
 
-    /// Asks the leader to transfer leadership to this server. The leader ignores a learner.
-    pub(crate) fn ask_to_lead(&mut self) {
-        self.node.transfer_leader(self.config.id.0);
-    }
-
     /// Ends this leader's term, also if it is the only voter. An election follows.
     pub(crate) fn step_down(&mut self) {
         if self.is_leader() {

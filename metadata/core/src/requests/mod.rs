@@ -9,7 +9,6 @@ use holdfast_types::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX};
 use holdfast_types::pool::parse_pool;
 use holdfast_types::sets::parse_replicas;
 use holdfast_wire::browsing;
-use holdfast_wire::compat::OLD_TOOL;
 use holdfast_wire::credential::{NewCredential, Scope, check_name};
 use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::moves::{Destination, MoveRequest};
@@ -22,7 +21,9 @@ pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), Str
         _ if shard_of(request).map_or(!shard.holds_volumes(), |serving| serving.slot() != shard.slot()) => {
             Err(format!("metadata shard {} does not serve this kind of request", shard.0))
         }
-        _ if shard_of(request).is_some_and(|serving| serving != shard) => Err(OLD_TOOL.into()),
+        _ if shard_of(request).is_some_and(|serving| serving != shard) => {
+            Err(format!("this request belongs to another metadata shard than {}", shard.0))
+        }
         Request::CreateVolume { name, .. } => check_new_volume_name(name),
         Request::CreateReplicated { name, replicas, .. } => check_replicas(*replicas).and(check_new_volume_name(name)),
         Request::CreateInPool { name, pool, replicas, .. } => {

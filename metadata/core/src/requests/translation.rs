@@ -10,7 +10,6 @@ use super::cluster::{
 use super::volumes::{InspectionRequest, SessionRequest, VolumesRequest};
 use crate::command::SnapshotCommand;
 use crate::compat::leases::volume_release;
-use holdfast_wire::level::Feature;
 use holdfast_wire::loss::LossRequest;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::moves::MoveRequest;
@@ -140,12 +139,8 @@ pub(crate) fn translate(request: Request) -> Translated {
 fn of_snapshots(request: SnapshotRequest) -> Translated {
     let change = |command| Translated::Cluster(ClusterRequest::ChangeSnapshots(command));
     match request {
-        SnapshotRequest::Create(new) => {
-            Translated::Volumes(VolumesRequest::CreateSnapshots(new.into(), Feature::Snapshots))
-        }
-        SnapshotRequest::CreateGroup(new) => {
-            Translated::Volumes(VolumesRequest::CreateSnapshots(new.labelled(), Feature::GroupSnapshots))
-        }
+        SnapshotRequest::Create(new) => Translated::Volumes(VolumesRequest::CreateSnapshots(new.into())),
+        SnapshotRequest::CreateGroup(new) => Translated::Volumes(VolumesRequest::CreateSnapshots(new.labelled())),
         SnapshotRequest::CheckGroup(new) => Translated::Cluster(ClusterRequest::CheckSnapshotGroup(new)),
         SnapshotRequest::SealGroup(seals) => change(SnapshotCommand::SealGroup(seals)),
         SnapshotRequest::Measure { family, age_ms_max } => {

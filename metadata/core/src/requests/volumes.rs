@@ -6,8 +6,6 @@
 use holdfast_types::{ChunkKey, FileName, InodeId, InstanceGeneration, Sequence, SessionId, Term, VolumeId};
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::lease::Release;
-use holdfast_wire::level::Feature;
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::{Mutation, Query};
 use holdfast_wire::predecessor::Predecessor;
@@ -20,8 +18,8 @@ use holdfast_wire::volume::VolumeRecord;
 pub(crate) enum VolumesRequest {
     Session(SessionRequest),
     Inspect(InspectionRequest),
-    /// A single snapshot is a group of one. The feature is the one that the request needs.
-    CreateSnapshots(NewGroup, Feature),
+    /// A single snapshot is a group of one.
+    CreateSnapshots(NewGroup),
     MeasureFamily {
         family: VolumeId,
         age_ms_max: u64,
@@ -80,8 +78,7 @@ pub(crate) enum InspectionRequest {
     AwaitRevocation { name: String },
 }
 
-/// What accompanies a [`SessionRequest`]: the fields of its [`holdfast_wire::metadata::Envelope`], and the protocol
-/// level that its sender speaks.
+/// What accompanies a [`SessionRequest`]: the fields of its [`holdfast_wire::metadata::Envelope`].
 #[derive(Debug)]
 pub(crate) struct SessionHeader {
     pub(crate) session: SessionId,
@@ -89,5 +86,4 @@ pub(crate) struct SessionHeader {
     pub(crate) answered_below: Sequence,
     pub(crate) term: Term,
     pub(crate) bypassed: Vec<InodeId>,
-    pub(crate) speaks: Level,
 }

@@ -264,7 +264,6 @@ impl Survey {
             applied: self.applied.clone(),
             servers: plan.servers.iter().map(|(shard, server)| (*shard, server.id)).collect(),
             now: plan.now,
-            has_old_node: plan.has_old_node,
             given_up: BTreeMap::new(),
             cluster: Batch::new(),
             entries: BTreeMap::new(),
@@ -293,7 +292,6 @@ pub struct Restoration {
     applied: BTreeMap<ShardId, AppliedRow>,
     servers: BTreeMap<ShardId, ServerId>,
     now: Timestamp,
-    has_old_node: bool,
     /// The groups whose given-up data a shard has yet to mark.
     given_up: BTreeMap<(ShardId, GroupId), Epoch>,
     /// Shard 0's rows, except for its settings and its volumes.
@@ -327,8 +325,7 @@ impl Restoration {
         for (id, row) in &self.deleted {
             batch.put(deleted::key(*id), DeletedRow { entry: self.on_new_branch(&row.entry), ..row.clone() }.encode());
         }
-        let is_deferred = self.outcome.are_files_compared && self.level().has(Feature::GivenUpBlocks);
-        let uncompared = self.outcome.uncompared.iter().filter(|_| is_deferred);
+        let uncompared = self.outcome.uncompared.iter().filter(|_| self.outcome.are_files_compared);
         let uncompared = uncompared.flat_map(|group| self.servers.keys().map(|shard| ((*shard, *group), UNCOMPARED)));
         for ((shard, group), epoch) in uncompared.chain(self.given_up.clone()) {
             batch.put(loss::key(shard, group), UnmarkedRow { epoch }.encode());
@@ -337,9 +334,7 @@ impl Restoration {
             batch
                 .put(timeline::key(), TimelineRow { floor: self.at[&ShardId::CLUSTER].index, rollback: None }.encode());
         }
-        if self.level().has(Feature::Branches) {
-            batch.put(loss::breaks(), self.history.breaks(&self.outcome).encode());
-        }
+        batch.put(loss::breaks(), self.history.breaks(&self.outcome).encode());
         batch
     }
 
@@ -374,8 +369,8 @@ impl Restoration {
         Ok(())
     }
 
-    /// Completes the table of a shard of volumes, which holds all converted rows. `list` is `None` unless every storage node that was
-    /// asked speaks protocol level 3; the files are then not compared with their chunks.
+    /// Completes the table of a shard of volumes, which holds all converted rows. Without `list`, the files are not
+    /// compared with their chunks.
     ///
     /// # Errors
     /// [`RestoreError`]. The table must be discarded.
@@ -395,19 +390,6 @@ impl Restoration {
         let Some(list) = list else { return Ok(()) };
         namespace.compare(&self.decided, list, &mut self.outcome)?;
         self.outcome.are_files_compared = true;
-        // An older server would not clear the marks, or would serve a group that it has not compared.
-        let needs = [
-            (Feature::LostTails, self.outcome.files_lost > 0),
-            (Feature::GivenUpBlocks, !self.outcome.volumes_uncompared.is_empty() && !self.has_old_node),
-        ];
-        let needed = needs.into_iter().filter(|(_, is_needed)| *is_needed).map(|(feature, _)| feature.level()).max();
-        if let Some(level) = needed.filter(|level| *level > self.level()) {
-            namespace.raise_level(level)?;
-            self.settings.feature_level = level.0;
-            self.outcome.raised_to = Some(level);
-        }
-        self.outcome.are_lost_files_counted = self.level().has(Feature::LostFileIndex) || self.servers.len() == 1;
-        self.outcome.can_compare_later = self.level().has(Feature::GivenUpBlocks);
         Ok(())
     }
 
@@ -473,6 +455,11 @@ impl Restoration {
         // The upgrade may have been finalized after the backup, and the disks then hold records of the higher level.
         let levels = plan.held.values().map(|held| held.map.feature_level).filter(|_| settings.groups > 0);
         settings.feature_level = levels.fold(settings.feature_level, u32::max);
+        // A backup has rows and no log, so nothing is left to replay under an older level's rules.
+        if settings.groups > 0 && settings.feature_level < Level::LOWEST.0 {
+            settings.feature_level = Level::LOWEST.0;
+            self.outcome.raised_to = Some(Level::LOWEST);
+        }
         // An earlier restore may have leapt as far. Repositories know its volumes by their ids, and the storage nodes
         // know the family of each volume that was backed up.
         let on_nodes = plan.families.families.values().flat_map(Family::members).map(|(id, _)| id);
@@ -584,7 +571,7 @@ impl Restoration {
             let unseen = regrouped.row.view.in_sync.iter().filter(|member| !seen.contains(&home(**member))).count();
             let min_in_sync = group.set().min_in_sync().unwrap_or(self.settings.min_in_sync) as usize;
             let is_minority = groups::may_have_gone_on(unseen, min_in_sync, silent, disks.len());
-            if !sources.is_empty() && (!is_minority || plan.has_old_node) {
+            if !sources.is_empty() && !is_minority {
                 self.decided.sources.insert(group, sources);
             } else if has_answered && sources.is_empty() && self.history.later_loss(group.set()).is_some() {
                 self.decided.emptied.insert(group);
@@ -612,16 +599,13 @@ impl Restoration {
         let mut kept = machine.deleted.rows().clone();
         // Shard 0 lags shard 1 in a backup that no leader confirmed.
         let mut lost: Vec<VolumeId> = kept.keys().copied().filter(|id| survey.purged.contains(id)).collect();
-        let mut rebuilt = families::Rebuilt::default();
-        if self.level().has(Feature::Snapshots) {
-            let deleted = kept.values().map(|row| &row.entry).filter(|row| !survey.purged.contains(&row.record.id));
-            let with_data = entries.values().filter(|row| !row.deleting).chain(deleted);
-            let with_data = with_data.map(|row| (row.record.id, row.record.family())).collect();
-            let version = MapVersion(self.at[&ShardId::CLUSTER].index.0);
-            let leap = self.leap.layers();
-            let since = families::Since { on_nodes: &plan.families, dormant };
-            rebuilt = families::rebuild(machine, since, survey.families.clone(), &with_data, version, leap, batch);
-        }
+        let deleted = kept.values().map(|row| &row.entry).filter(|row| !survey.purged.contains(&row.record.id));
+        let with_data = entries.values().filter(|row| !row.deleting).chain(deleted);
+        let with_data = with_data.map(|row| (row.record.id, row.record.family())).collect();
+        let version = MapVersion(self.at[&ShardId::CLUSTER].index.0);
+        let leap = self.leap.layers();
+        let since = families::Since { on_nodes: &plan.families, dormant };
+        let rebuilt = families::rebuild(machine, since, survey.families.clone(), &with_data, version, leap, batch);
         let name = |id: &VolumeId| Some(entries.get(id).or_else(|| Some(&kept.get(id)?.entry))?.record.name.clone());
         self.outcome.gone = rebuilt.lost.iter().filter_map(name).chain(rebuilt.snapshots_gone).collect();
         self.outcome.rolled_back = rebuilt.rolled_back.iter().filter_map(name).collect();

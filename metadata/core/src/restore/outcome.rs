@@ -25,14 +25,10 @@ pub struct Outcome {
     pub rolled_back: Vec<String>,
     /// The backup has snapshots, and no storage node could say which of them still exist.
     pub are_snapshots_unverified: bool,
-    /// Whether the lost files of all shards count against the cluster's health.
-    pub are_lost_files_counted: bool,
     /// Whether the files were compared with the stored chunks.
     pub are_files_compared: bool,
     /// The groups that could not be listed. Each is compared before it serves.
     pub uncompared: BTreeSet<GroupId>,
-    /// False if the feature level does not allow that, so that such a group serves unchecked.
-    pub can_compare_later: bool,
     /// The volumes with files in such groups.
     pub volumes_uncompared: BTreeSet<VolumeId>,
     /// The files that lack bytes.
@@ -43,7 +39,7 @@ pub struct Outcome {
     pub files_extended: u64,
     /// The files with chunks that the backup does not know, and that the restored service will remove.
     pub files_dropped: u64,
-    /// The level to which the restore has raised the cluster, to mark lost files or blocks.
+    /// The level to which the restore has raised the cluster, if the backup is of a lower one than this release serves.
     pub raised_to: Option<Level>,
     /// The credentials that were revoked or have expired after the backup, and stay so.
     pub revoked: Vec<String>,

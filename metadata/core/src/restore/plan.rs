@@ -40,8 +40,6 @@ pub struct Plan {
     pub revocations: Revocations,
     /// The key that the restored cluster is to sign with, if that is known.
     pub authority: Option<KeyId>,
-    /// Whether one of them is too old to mark lost blocks, so that no group can be compared later.
-    pub has_old_node: bool,
     /// Whether to accept an unlisted server, and the replica written last for a group whose members are unknown.
     pub accept_unknown: bool,
 }

@@ -5,7 +5,6 @@ use super::{World, create, envelope, name, outcome};
 use crate::api::Caller;
 use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, BOUND_FIRST, NUMBERS_MARGIN, NUMBERS_MAX, created};
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{
     Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes, SetTime, SizeCommit, XattrMode,
@@ -226,16 +225,6 @@ fn a_size_commit_without_a_write_keeps_the_time() {
     world.mutate(session, release.into()).expect("committed");
     let found = world.attributes(session, inode);
     assert_eq!((found.mtime, found.size_bound), (time, 0));
-}
-
-#[test]
-fn a_batch_of_sizes_needs_level_2() {
-    let mut world = super::levels::mixed();
-    let (session, _) = world.attach();
-    let inode = reserved_files(&mut world, session, 1)[0];
-    let batch = Mutation::CommitSizes { sizes: vec![size_commit(inode, 1)] };
-    super::levels::assert_awaits_level(&mut world, session, batch, Level::V2);
-    assert_eq!(world.attributes(session, inode).size, 0);
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use super::limits::publish;
 use super::restore::{backup, plan, restored_with};
 use super::snapshots::{clone, mount, take, unmount};
-use super::{World, levels, name};
-use crate::api::{Caller, ticks};
+use super::{World, name};
+use crate::api::ticks;
 use crate::report::Report;
 use crate::restore::Plan;
 use holdfast_types::limits::{CHUNK_BYTES, NODE_TTL};
@@ -12,10 +12,8 @@ use holdfast_types::{ChunkIndex, ChunkKey, Generation, GroupId, InodeId, NodeId,
 use holdfast_types::{SnapshotNumber as Layer, Timestamp, VolumeId};
 use holdfast_wire::admin::{HeldByNode, HeldGroup};
 use holdfast_wire::blocks::Count;
-use holdfast_wire::build::Build;
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
 use holdfast_wire::inventory::StoredVersion;
-use holdfast_wire::level::Level;
 use holdfast_wire::namespace::{Mutation, NewNode, SetAttributes};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -252,8 +250,8 @@ fn a_volume_is_not_healthy_until_its_lost_files_are_gone() {
 }
 
 #[test]
-fn lost_files_count_before_and_after_the_upgrade_is_finalized() {
-    let mut world = levels::formed_with(Build { highest: Level::V4, ..Build::THIS });
+fn a_removed_lost_file_no_longer_counts() {
+    let mut world = World::formed(3, 3);
     let (session, _) = world.attach();
     file(&mut world, session, "removed", 100, &[]);
     file(&mut world, session, "left", 100, &[]);
@@ -262,14 +260,8 @@ fn lost_files_count_before_and_after_the_upgrade_is_finalized() {
         world.run(ticks(Duration::from_secs(2)));
         world.finding("files_lost").map(|found| found.summary).unwrap_or_default()
     };
-    assert_eq!(world.map().level(), Level::V4);
     assert!(lost(&mut world).starts_with("volume main has 2 files"), "{}", lost(&mut world));
     let (session, _) = mount(&mut world, "main");
     world.mutate(session, Mutation::Unlink { parent: InodeId::ROOT, name: name("removed"), open: None }).unwrap();
-    assert!(lost(&mut world).starts_with("volume main has 1 file "));
-    unmount(&mut world, session);
-    (1..=3).for_each(|node| levels::connect(&mut world, Caller::Storage(NodeId(node)), Build::THIS));
-    levels::finalize(&mut world, Caller::Admin, Level::NEWEST).unwrap();
-    world.run(ticks(Duration::from_secs(5)));
     assert!(lost(&mut world).starts_with("volume main has 1 file "));
 }

@@ -1,15 +1,12 @@
 //! Credentials: what each reaches, and what revocation, expiry and elections do to its sessions.
 
-use super::levels::{connect, mixed};
 use super::{World, create, envelope, name, outcome};
 use crate::api::{Caller, Input, ticks};
 use crate::cluster::events::{EVENTS_MAX, REFUSAL};
 use crate::command::VolumesCommand;
-use holdfast_types::{InodeId, InstanceGeneration, MapVersion, NodeId, SessionId, ShardId, Timestamp, VolumeId};
-use holdfast_wire::build::Build;
+use holdfast_types::{InodeId, InstanceGeneration, MapVersion, SessionId, ShardId, Timestamp, VolumeId};
 use holdfast_wire::credential::{CredentialId, NewCredential, Publication, SESSIONS_MAX, Scope};
 use holdfast_wire::end_reason::EndReason;
-use holdfast_wire::level::Level;
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{AsyncOp, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes};
@@ -310,13 +307,9 @@ fn a_lifetime_counts_elapsed_time_across_elections_and_ignores_the_wall_clock() 
 
 #[test]
 fn sessions_from_before_the_upgrade_go_to_the_credential_that_renews_them() {
-    let mut world = mixed();
-    let refused = outside(&mut world, Caller::Admin, creation("app", Scope::Observer, None));
-    assert!(refused.unwrap_err().to_string().contains("upgrade finalize"));
+    let mut world = World::formed(1, 3);
     new_volume(&mut world, Caller::Client, "other");
-    let (clients, admins) = (mount(&mut world, Caller::Client, "main"), mount(&mut world, Caller::Admin, "other"));
-    connect(&mut world, Caller::Storage(NodeId(3)), Build::THIS);
-    outside(&mut world, Caller::Admin, Request::RaiseLevel { to: Level::V2 }).unwrap();
+    let [clients, admins] = ["main", "other"].map(|volume| super::levels::unowned_session(&mut world, volume));
     world.run(SECOND);
     let app = issue(&mut world, "app", mounts(MAIN, false, false));
     assert_denied(ask(&mut world, app, clients, renewal()), "not opened by");

@@ -1,13 +1,11 @@
 //! Deleted volumes: they come back whole, and are purged only by request or elapsed time.
 
 use super::{RESERVE, World, envelope, name};
-use crate::api::{Caller, Input, ticks};
+use crate::api::{Caller, ticks};
 use crate::report::Report;
-use holdfast_types::{Generation, InodeId, NodeId, SessionId, ShardId, VolumeId};
-use holdfast_wire::build::Build;
+use holdfast_types::{Generation, InodeId, SessionId, ShardId, VolumeId};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::deletion::{DeletedVolume, INLINE_LABEL, NAME_LABEL, UNRETAINED_LABEL};
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query};
 use holdfast_wire::volume::{Labels, Limits};
@@ -151,19 +149,15 @@ fn a_volume_whose_class_asks_for_no_retention_is_purged_when_it_is_deleted() {
 }
 
 #[test]
-fn inline_volumes_and_deletions_before_finalizing_are_purged_at_once() {
-    let mut world = super::levels::mixed();
+fn inline_volumes_are_purged_at_once() {
+    let mut world = World::formed(3, 3);
     fill_and_delete(&mut world, 4096);
-    let refused = admin(&mut world, Request::SetRetention { seconds: 5 }).unwrap_err().to_string();
-    assert!(refused.contains("finalize"), "{refused}");
-    (1..=3).for_each(|id| world.step(id, Input::Connected { from: Caller::Storage(NodeId(3)), build: Build::THIS }));
-    admin(&mut world, Request::RaiseLevel { to: Level::V2 }).unwrap();
     for labels in [&[INLINE_LABEL][..], &[]] {
         create(&mut world, labels);
         fill_and_delete(&mut world, 4096);
     }
     world.run(2 * SECOND);
-    assert_eq!((removed(&world), ids(&mut world)), (vec![1, 2], vec![3]));
+    assert_eq!((removed(&world), ids(&mut world)), (vec![2], vec![1, 3]));
     assert!(admin(&mut world, Request::SetRetention { seconds: u64::MAX }).is_err());
     world.check();
 }

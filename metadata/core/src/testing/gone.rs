@@ -4,8 +4,6 @@ use super::{World, envelope};
 use crate::api::{Caller, ticks};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_SUSPECT_AFTER, NODE_TTL};
 use holdfast_types::{DiskId, Incarnation, MemberId, NodeId, SessionId, ShardId};
-use holdfast_wire::build::Build;
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Request, Response};
 
 const CLUSTER: ShardId = ShardId::CLUSTER;
@@ -166,13 +164,6 @@ fn a_new_leader_counts_the_heartbeats_that_it_missed_as_a_follower() {
     let mut world = World::formed(3, 3);
     lose_leader(&mut world, None);
     assert!(!is_believed_at_once(&mut world), "its heartbeats arrive");
-}
-
-#[test]
-fn nodes_that_may_not_copy_their_heartbeats_are_judged_from_the_election() {
-    let mut world = super::levels::formed_with(Build { highest: Level::V4, ..Build::THIS });
-    lose_leader(&mut world, Some(0));
-    assert!(!is_believed_at_once(&mut world));
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Tests of grace periods: a removed file stays for a mount that may have opened it under a lease which has lapsed.
 
 use super::leases::{begin, renew};
-use super::levels::formed_with;
 use super::limits::{limit, publish, reserve};
 use super::sessions::two_sessions;
 use super::{World, create, envelope, name};
@@ -9,7 +8,6 @@ use crate::api::{Caller, Input, ticks};
 use crate::command::VolumesCommand;
 use crate::volumes::OPEN_REPORT_GRACE;
 use holdfast_types::{InodeId, SessionId, ShardId};
-use holdfast_wire::build::Build;
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Mutation, NewNode, Query};
@@ -214,11 +212,4 @@ fn metadata_servers_that_are_low_on_space_keep_nothing() {
             hosts.world.step(server, Input::Room { low: true });
         }
     });
-}
-
-#[test]
-fn no_grace_period_begins_below_its_feature_level() {
-    let mut hosts = Hosts::in_world(formed_with(Build::RELEASE_0_3));
-    hosts.remove("0");
-    assert_eq!(hosts.left(), 4);
 }

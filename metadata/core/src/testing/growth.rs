@@ -7,7 +7,6 @@ use crate::volumes::growth::{BACKGROUND_DELAY, HOLD_MAX};
 use holdfast_types::{Generation, InodeId, LogIndex, SessionId, ShardId, Timestamp};
 use holdfast_wire::growth::Growth;
 use holdfast_wire::lease::{FileLease, FileUse, TurnTerms};
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, SetAttributes};
 use holdfast_wire::open::Access;
@@ -251,15 +250,13 @@ fn a_turn_beside_a_reader_begins_once_its_pages_are_dropped_and_makes_its_reads_
 fn no_turn_at_a_whole_file_is_granted_beside_a_writer_or_a_read_that_may_have_started_again() {
     let asks: fn(InodeId) -> Query = |inode| Query::GetAttributes { inode };
     let cases = [
-        (Access::Read, Level::V5, asks, true),
-        (Access::Read, Level::V5, |inode| Query::Reread { inode }, false),
-        (Access::Read, Level::V4, asks, false),
-        (Access::Write, Level::V5, asks, false),
+        (Access::Read, asks, true),
+        (Access::Read, |inode| Query::Reread { inode }, false),
+        (Access::Write, asks, false),
     ];
-    for (access, speaks, query, is_granted) in cases {
+    for (access, query, is_granted) in cases {
         let mut shared = Shared::new(access);
         let inode = shared.file;
-        shared.world.speaks = speaks;
         shared.world.query(shared.watcher, query(inode)).unwrap();
         let turn = shared.begin(shared.writer, Mutation::TakeTurn { inode, end: None });
         shared.confirm(LogIndex(u64::MAX));

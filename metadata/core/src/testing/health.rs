@@ -181,16 +181,12 @@ fn a_takeover_is_recorded_with_its_actor_when_the_shards_have_different_leaders(
 }
 
 #[test]
-fn events_wait_in_memory_until_the_upgrade_is_finalized() {
+fn an_unfinalized_upgrade_is_a_notice_and_its_end_an_event() {
     let mut world = World::new(1, 3, |_| {});
     let node = |id| Caller::Storage(holdfast_types::NodeId(id));
-    world.step(1, Input::Connected { from: node(1), build: Build::RELEASE_0_1 });
+    world.step(1, Input::Connected { from: node(1), build: Build::RELEASE_0_5 });
     let mut world = world.when_formed();
     world.as_admin(create("a")).unwrap();
-    let page = world.core(1).events(0);
-    assert!(
-        page.recorded.is_empty() && !page.complete && page.pending.iter().any(|event| event.code == "volume_created")
-    );
     assert_eq!(State::of(&world.findings()), State::Healthy);
     assert!(
         ["mixed_builds", "upgrade_not_finalized", "single_metadata_server"]
@@ -198,7 +194,7 @@ fn events_wait_in_memory_until_the_upgrade_is_finalized() {
             .all(|code| world.finding(code).is_some())
     );
     (1..=3).for_each(|id| world.step(1, Input::Connected { from: node(id), build: Build::THIS }));
-    world.as_admin(Request::RaiseLevel { to: Level::V2 }).unwrap();
+    world.as_admin(Request::RaiseLevel { to: Level::V6 }).unwrap();
     world.run(SECOND);
     assert_eq!(
         ["volume_created", "upgrade_finalized"].map(|code| (world.recorded(code).len(), world.logged(code))),

@@ -1,16 +1,15 @@
 //! Tests of block maps: what files with holes cost, and their recount from storage.
 
-use super::levels::{assert_awaits_level, connect, finalize, mixed};
+use super::levels::{finalize, formed_at, log_mutation, start_anew, unowned_session};
 use super::limits::{limit, publish, reserve, usage};
 use super::{World, name, snapshots};
 use crate::api::Caller;
 use crate::tables::blocks::{BLOCKS, RECOUNT, SEARCH};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::size::{KIB, MIB};
-use holdfast_types::{Generation, InodeId, NodeId, SessionId, ShardId};
+use holdfast_types::{Generation, InodeId, SessionId, ShardId};
 use holdfast_wire::allocation::Allocation;
 use holdfast_wire::blocks::Count;
-use holdfast_wire::build::Build;
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::MetadataError;
@@ -171,17 +170,15 @@ fn a_punch_beside_another_writer_is_checked_against_storage() {
 
 #[test]
 fn files_of_level_1_are_recounted_after_the_upgrade() {
-    let mut world = mixed();
-    let (s, _) = world.attach();
-    let image = world.create(s, ROOT, "image", NewNode::File).inode;
-    world.mutate(s, Mutation::SetAttributes { inode: image, set: size(900 * MIB) }).expect("longer");
-    let early = Mutation::Count { inode: image, count: Box::new(change(&[], &[(0, MIB)])) };
-    assert_awaits_level(&mut world, s, early, Level::V2);
-    assert_eq!((usage(&mut world, s).bytes_used, world.attributes(s, image).parent), (900 * MIB, InodeId(0)));
+    let mut world = formed_at(1, 1);
+    let (s, image) = (unowned_session(&mut world, "main"), InodeId(2));
+    log_mutation(&mut world, s, super::create(ROOT, "image", NewNode::File, false));
+    log_mutation(&mut world, s, Mutation::SetAttributes { inode: image, set: size(900 * MIB) });
+    start_anew(&mut world);
     (world.allocated, world.chunks_stuck) = (vec![ByteRange::new(MIB, 5 * MIB - 1)], true);
-    connect(&mut world, Caller::Storage(NodeId(3)), Build::THIS);
-    finalize(&mut world, Caller::Admin, Level::V2).expect("finalized");
+    finalize(&mut world, Caller::Admin, Level::LOWEST).expect("raised");
     world.until("storage is asked", |world| !world.chunks.is_empty());
+    assert_eq!(usage(&mut world, s).bytes_used, 900 * MIB);
     world.chunks_stuck = false;
     world.until("the lost request is repeated", |world| rows(world, RECOUNT) + rows(world, SEARCH) == 0);
     assert_eq!(world.attributes(s, image).allocation(), Allocation::Mapped(4 * MIB));

@@ -57,10 +57,8 @@ fn taking_a_credential_from_a_host_ends_only_its_own_sessions() {
 }
 
 #[test]
-fn a_servers_new_address_is_recorded_from_level_5() {
+fn a_servers_new_address_is_recorded() {
     let request = || HostRequest::MoveServer { server: ServerId(2), address: "new:4100".into() };
-    let refusal = ask(&mut formed_with(Build::RELEASE_0_4), request()).expect_err("level 4").to_string();
-    assert!(refusal.contains("upgrade finalize"), "{refusal}");
     let mut world = World::formed(3, 3);
     ask(&mut world, request()).expect("recorded");
     assert_eq!(world.map().servers[&ServerId(2)], "new:4100");
@@ -68,21 +66,19 @@ fn a_servers_new_address_is_recorded_from_level_5() {
 
 #[test]
 fn a_removed_host_that_waits_for_its_replacement_does_not_hold_the_level_down() {
-    let mut world = formed_with(Build::RELEASE_0_4);
+    let mut world = formed_with(Build::RELEASE_0_5);
     world.storage.get_mut(&3).expect("a node").alive = false;
     world.run(100);
-    assert!(finalize(&mut world, Caller::Admin, Level::V5).is_err());
+    assert!(finalize(&mut world, Caller::Admin, Level::V6).is_err());
     let changed = Roster { hosts: [(3, Host { stage: Stage::Lost, ..Host::default() })].into(), ..Roster::default() };
     let amendment = Amendment { version: LogIndex(0), changed, forgotten: Vec::new() };
     ask(&mut world, HostRequest::Amend(amendment.into())).expect("stored");
-    assert_eq!(finalize(&mut world, Caller::Admin, Level::V5), Ok(Response::Done));
+    assert_eq!(finalize(&mut world, Caller::Admin, Level::V6), Ok(Response::Done));
 }
 
 #[test]
 fn a_registrar_does_not_finalize_the_upgrade_of_a_formed_cluster() {
-    let mut world = formed_with(Build::RELEASE_0_3);
-    for request in [HostRequest::Begin, HostRequest::Heard { host: None }] {
-        let refusal = ask(&mut world, request).expect_err("level 3").to_string();
-        assert!(refusal.contains("upgrade finalize"), "{refusal}");
-    }
+    let mut world = formed_with(Build::RELEASE_0_5);
+    ask(&mut world, HostRequest::Begin).expect("nothing to do");
+    assert_eq!(world.map().level(), Level::V5);
 }

@@ -120,9 +120,9 @@ fn the_service_term_never_falls() {
 #[test]
 fn the_level_rises_only_for_the_members_that_were_checked_and_never_falls() {
     let mut world = World::new(1, 3, |_| {});
-    world.step(1, Input::Connected { from: Caller::Storage(NodeId(1)), build: Build::RELEASE_0_1 });
+    world.step(1, Input::Connected { from: Caller::Storage(NodeId(1)), build: Build::RELEASE_0_5 });
     let mut world = world.when_formed();
-    for (to, checked, level) in [(Level::V2, 3, 1), (Level::V2, 4, 2), (Level::V1, 4, 2)] {
+    for (to, checked, level) in [(Level::V6, 3, 5), (Level::V6, 4, 6), (Level::V5, 4, 6)] {
         apply(&mut world, ClusterCommand::RaiseLevel { to, checked });
         assert_eq!(world.map().feature_level, level);
     }

@@ -205,18 +205,16 @@ fn unlimited_volume_reports_the_pools_space() {
 }
 
 #[test]
-fn an_early_reservation_exceeds_a_lowered_limit_from_level_2_on() {
-    let too_old = Err(NamespaceError::Quota);
-    for (mut world, expected) in [(World::formed(1, 3), Ok(2 * MIB)), (super::levels::mixed(), too_old)] {
-        let (s, _) = world.attach();
-        limit(&mut world, Some(MIB), None);
-        let inode = world.create(s, ROOT, "a", NewNode::File).inode;
-        assert_eq!(reserve(&mut world, s, inode, 2 * MIB, 2 * MIB), Err(NamespaceError::Quota));
-        let mutation = Mutation::Reserve { inode, generation: Generation(1), bound: 2 * MIB, least: 2 * MIB };
-        let changes = vec![AsyncOp { stamp: Timestamp::default(), inode: InodeId(0), mutation }];
-        assert_eq!(world.mutate(s, Mutation::AsyncOps { first: 0, changes }).is_ok(), expected.is_ok());
-        assert_eq!(reserve(&mut world, s, inode, 2 * MIB, 2 * MIB), expected);
-        assert_eq!(reserve(&mut world, s, inode, 3 * MIB, 3 * MIB), Err(NamespaceError::Quota));
-        world.check();
-    }
+fn an_early_reservation_exceeds_a_lowered_limit() {
+    let mut world = World::formed(1, 3);
+    let (s, _) = world.attach();
+    limit(&mut world, Some(MIB), None);
+    let inode = world.create(s, ROOT, "a", NewNode::File).inode;
+    assert_eq!(reserve(&mut world, s, inode, 2 * MIB, 2 * MIB), Err(NamespaceError::Quota));
+    let mutation = Mutation::Reserve { inode, generation: Generation(1), bound: 2 * MIB, least: 2 * MIB };
+    let changes = vec![AsyncOp { stamp: Timestamp::default(), inode: InodeId(0), mutation }];
+    world.mutate(s, Mutation::AsyncOps { first: 0, changes }).unwrap();
+    assert_eq!(reserve(&mut world, s, inode, 2 * MIB, 2 * MIB), Ok(2 * MIB));
+    assert_eq!(reserve(&mut world, s, inode, 3 * MIB, 3 * MIB), Err(NamespaceError::Quota));
+    world.check();
 }

@@ -157,8 +157,6 @@ pub(crate) struct World {
     pub(crate) reports: Vec<Report>,
     /// Drives random disk delays, and the loss, duplication and reordering of messages.
     pub(crate) chaos: Option<holdfast_types::prng::Prng>,
-    /// The protocol level of the mounts that send requests.
-    pub(crate) speaks: holdfast_wire::level::Level,
     /// The sessions that answer at once when another wants to take a file from them, as a live mount does.
     pub(crate) answering: BTreeSet<SessionId>,
 }
@@ -182,7 +180,6 @@ impl World {
         change(&mut config);
         let node = Storage::new();
         let mut world = Self {
-            speaks: holdfast_wire::level::Level::NEWEST,
             answering: BTreeSet::new(),
             servers: BTreeMap::new(),
             storage: (1..=storage).map(|id| (id, node.clone())).collect(),
@@ -536,7 +533,7 @@ impl World {
     pub(crate) fn ask_until(&mut self, id: u64, from: Caller, envelope: Envelope, patience: Duration) -> u64 {
         self.requests += 1;
         let request = self.requests;
-        self.step(id, Input::Request { request, from, speaks: self.speaks, envelope, deadline: self.now + patience });
+        self.step(id, Input::Request { request, from, envelope, deadline: self.now + patience });
         request
     }
 

@@ -2,14 +2,12 @@
 
 mod recovery;
 
-use super::levels::formed_with;
 use super::shards::TWO;
 use super::snapshots::{ask, finish, mount, new_snapshot, unmount};
 use super::{World, envelope, restore};
 use crate::api::{Caller, ticks};
 use crate::cluster::Cluster;
 use holdfast_types::{InodeId, InstanceGeneration, SessionId, ShardId, VolumeId};
-use holdfast_wire::build::Build;
 use holdfast_wire::credential::{NewCredential, Publication, Scope};
 use holdfast_wire::deletion::INLINE_LABEL;
 use holdfast_wire::lineage::VOLUME_LABEL;
@@ -318,22 +316,20 @@ fn a_volume_is_closed_only_while_a_ready_mover_lives_and_nothing_has_it_mounted(
 }
 
 #[test]
-fn from_level_5_a_backup_neither_keeps_the_volume_open_nor_holds_up_the_switch() {
-    for (release, is_ignored) in [(Build::THIS, true), (Build::RELEASE_0_4, false)] {
-        let mut world = formed_with(release);
-        let own = begin(&mut world, "main", replicas(2)).unwrap().unwrap();
-        let snapshot = take(&mut world, MAIN, &[]).unwrap();
-        copy_snapshot(&mut world, &own, snapshot.id);
-        let client = ClientRecord { mount_point: BACKUP_MOUNT_POINT.into(), ..ClientRecord::default() };
-        let request = Request::OpenSession { volume: snapshot.full_name(), client, read_only: true, nonce: 7 };
-        let opened = world.call_as(Caller::Client, envelope(ShardId::CLUSTER, SessionId::NONE, request));
-        let Ok(Response::SessionOpened { session, .. }) = opened.result else { panic!("{opened:?}") };
-        let last = pass(&mut world, &own);
-        assert_eq!(listed(&mut world)[0].mounts == 0, is_ignored);
-        assert_eq!(switch(&mut world, &own, last), is_ignored);
-        assert_eq!(cluster(&world).live.contains_key(&session), !is_ignored);
-        world.check();
-    }
+fn a_backup_neither_keeps_the_volume_open_nor_holds_up_the_switch() {
+    let mut world = World::formed(3, 3);
+    let own = begin(&mut world, "main", replicas(2)).unwrap().unwrap();
+    let snapshot = take(&mut world, MAIN, &[]).unwrap();
+    copy_snapshot(&mut world, &own, snapshot.id);
+    let client = ClientRecord { mount_point: BACKUP_MOUNT_POINT.into(), ..ClientRecord::default() };
+    let request = Request::OpenSession { volume: snapshot.full_name(), client, read_only: true, nonce: 7 };
+    let opened = world.call_as(Caller::Client, envelope(ShardId::CLUSTER, SessionId::NONE, request));
+    let Ok(Response::SessionOpened { session, .. }) = opened.result else { panic!("{opened:?}") };
+    let last = pass(&mut world, &own);
+    assert_eq!(listed(&mut world)[0].mounts, 0);
+    assert!(switch(&mut world, &own, last));
+    assert!(!cluster(&world).live.contains_key(&session));
+    world.check();
 }
 
 #[test]
@@ -408,7 +404,6 @@ fn what_cannot_move_is_refused_with_its_reason() {
     refuses(begin(&mut world, "main", replicas(2)), "inline volume");
     refuses(begin(&mut super::standbys::standby(), "main", replicas(2)), "is a standby");
     refuses(super::standbys::follow(&mut moving().0, "db", 1), "part of a move");
-    refuses(begin(&mut formed_with(Build::RELEASE_0_2), "main", replicas(2)), "level 3");
 }
 
 #[test]

@@ -6,7 +6,6 @@ use holdfast_types::prng::Prng;
 use holdfast_types::size::MIB;
 use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
 use holdfast_wire::chunk::ChunkOp;
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{
     ACCESS_TIMES_MAX, AccessTime, Attributes, FileKind, Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode,
@@ -360,15 +359,6 @@ fn a_whiteout_takes_the_old_name_or_nothing_changes() {
     assert_eq!(refused(world.mutate(s, rename((d, "g"), (d, "h"), whiteout(true)))), NamespaceError::Quota);
     assert_eq!((found(&mut world, d, "g").inode, world.attributes(s, d).size), (f, 1));
     world.check();
-}
-
-#[test]
-fn a_whiteout_awaits_level_2() {
-    let mut world = super::levels::mixed();
-    let (s, _) = world.attach();
-    world.create(s, ROOT, "f", NewNode::File);
-    let whiteout = RenameMode::Whiteout { replace: true, uid: 0, gid: 0 };
-    super::levels::assert_awaits_level(&mut world, s, rename((ROOT, "f"), (ROOT, "g"), whiteout), Level::V2);
 }
 
 #[test]

@@ -10,7 +10,6 @@ use holdfast_store::View;
 use holdfast_types::{Generation, InodeId, Sequence, SessionId, ShardId, Timestamp};
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::footprint::{Contact, Footprint, LockName, SharedDirectory, SharedLog};
-use holdfast_wire::level::Level;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{ClientRecord, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, SetAttributes};
@@ -34,7 +33,6 @@ struct Hosts {
 impl Hosts {
     fn new(access: Access) -> Self {
         let mut world = World::formed(1, 3);
-        world.speaks = Level::V4;
         let (paused, other) = two_sessions(&mut world);
         world.attach();
         let file = world.create(paused, ROOT, "file", NewNode::File).inode;

@@ -2,17 +2,12 @@
 
 use super::deleted::{fill_and_delete_mounted, listed};
 use super::rebuild::{place, work};
-use super::sets::{REMOVED, health, opened, purge, usage};
+use super::sets::{REMOVED, health, purge, usage};
 use super::snapshots::{admin, ask, finish, mount, new_snapshot, unmount};
-use super::{RESERVE, Storage, World, levels, restore};
-use crate::api::Caller;
+use super::{RESERVE, Storage, World, restore};
 use holdfast_types::{DiskId, NodeId, PoolId};
 use holdfast_wire::admin::{HeldByNode, StoragePlace};
-use holdfast_wire::build::Build;
-use holdfast_wire::compat::result_for;
 use holdfast_wire::health::{Finding, Severity};
-use holdfast_wire::level::Level;
-use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::pools::{Placement, Pools, pool_label};
 use holdfast_wire::snapshot::SnapshotRequest;
@@ -240,51 +235,6 @@ fn a_cluster_whose_disks_all_name_a_pool_forms_in_the_largest() {
     assert_eq!(names(&mut world), ["flash", "hdd"]);
     assert_eq!(findings(&mut world, "disk_changing_pool"), []);
     world.check();
-}
-
-#[test]
-fn below_level_3_a_disk_that_names_a_pool_stays_empty() {
-    let mut world = levels::formed_with(Build::RELEASE_0_2);
-    configure(&mut world, 4, "hdd");
-    levels::connect(&mut world, Caller::Storage(NodeId(4)), Build::THIS);
-    work(&mut world, 15);
-    assert_refused(create(&mut world, "cold", "hdd", Some(1)), "a storage pool needs feature level 3");
-    create(&mut world, "scratch", "default", Some(1)).unwrap();
-    assert_eq!(nodes(&world, 0), [1, 2, 3]);
-    assert!(findings(&mut world, "disk_changing_pool")[0].action.ends_with("upgrade finalize"));
-    levels::connect(&mut world, Caller::Storage(NodeId(3)), Build::THIS);
-    levels::finalize(&mut world, Caller::Admin, Level::V3).unwrap();
-    create(&mut world, "cold", "hdd", Some(1)).unwrap();
-    assert_eq!(nodes(&world, 1), [4]);
-    world.check();
-}
-
-#[test]
-fn earlier_releases_see_only_the_default_pool() {
-    let mut world = formed(&["", "", "", "hdd"]);
-    let scratch = create(&mut world, "scratch", "default", Some(1)).unwrap();
-    let cold = create(&mut world, "cold", "hdd", Some(1)).unwrap();
-    let clone =
-        VolumeRecord { id: cold.id.serial().next(), origin: Some((cold.id, Default::default())), ..cold.clone() };
-    let released = |response: Response| result_for(&Build::RELEASE_0_2, &Ok(response.clone())).unwrap_or(Ok(response));
-    assert!(released(opened(scratch)).is_ok());
-    for volume in [cold, clone] {
-        assert_refused(released(opened(volume.clone())), "release 0.2.0 cannot mount it; upgrade this host");
-        assert!(result_for(&Build::RELEASE_0_1, &Ok(opened(volume))).is_some_and(|result| result.is_err()));
-    }
-    let map = world.map();
-    let Ok(Response::Map(MapUpdate::Full(seen))) = released(Response::Map(MapUpdate::Full(map.clone().into()))) else {
-        panic!("no map");
-    };
-    assert!(seen.groups().eq(map.groups().filter(|(group, _)| group.set().0 <= 1)) && map.has_pools());
-    [2, 4].iter().for_each(|node| world.storage.get_mut(node).unwrap().incarnation += 1);
-    work(&mut world, 5);
-    let changes = admin(&mut world, Request::GetMap { have: map.version, wait: false }).unwrap();
-    let sets = |response: Response| {
-        let Response::Map(MapUpdate::Delta(delta)) = response else { panic!("no delta") };
-        delta.views.iter().map(|(group, _)| group.set().0).collect::<BTreeSet<_>>()
-    };
-    assert_eq!((sets(released(changes.clone()).unwrap()), sets(changes)), ([0, 1].into(), [0, 1, 9].into()));
 }
 
 #[test]

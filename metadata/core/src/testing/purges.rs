@@ -166,17 +166,6 @@ fn groups_purged_after_a_trim(mut world: World) -> usize {
 #[test]
 fn a_purge_visits_the_chunks_that_a_trim_has_emptied() {
     assert_eq!(groups_purged_after_a_trim(World::formed(1, 3)), 3);
-    assert_eq!(groups_purged_after_a_trim(super::levels::mixed()), 1, "an older release must read the inode");
-}
-
-#[test]
-fn purges_go_alone_at_level_1() {
-    let mut world = super::levels::mixed();
-    let (session, _) = world.attach();
-    files(&mut world, session, 0..30);
-    unlink(&mut world, session, 0..30);
-    world.until("all are purged", |world| world.chunks.len() == 30);
-    assert!(world.chunks.iter().all(|request| request.floor == request.sequence));
 }
 
 #[test]

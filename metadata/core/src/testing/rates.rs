@@ -4,8 +4,6 @@ use super::sessions::{renew, two_sessions};
 use super::{World, envelope};
 use crate::api::{Caller, ticks};
 use holdfast_types::{FileName, InodeId, SessionId, ShardId};
-use holdfast_wire::build::Build;
-use holdfast_wire::compat::result_for;
 use holdfast_wire::metadata::{Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 use holdfast_wire::rates::{Rates, Resource, Spent};
@@ -54,7 +52,7 @@ fn mounts_share_one_bucket_and_a_repeated_report_is_charged_once() {
 }
 
 #[test]
-fn a_mount_learns_of_limits_at_once_unless_it_cannot_decode_them() {
+fn a_mount_learns_of_limits_at_once() {
     let mut world = World::formed(3, 3);
     limit(&mut world, Some(10));
     let (session, _) = world.attach();
@@ -69,10 +67,6 @@ fn a_mount_learns_of_limits_at_once_unless_it_cannot_decode_them() {
     let answer = ask().expect("the first renewal is not held");
     assert_eq!(ask(), None, "the next one is");
     assert!(matches!(&answer, Ok(Response::Renewed { events, .. }) if matches!(events[..], [(0, Event::Limited(_))])));
-    assert_eq!(result_for(&Build::THIS, &answer), None);
-    for old in [Build::RELEASE_0_1, Build::RELEASE_0_2] {
-        assert!(matches!(result_for(&old, &answer), Some(Ok(Response::Renewed { events, .. })) if events.is_empty()));
-    }
 }
 
 #[test]

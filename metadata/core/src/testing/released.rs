@@ -353,8 +353,6 @@ fn commands_and_rows_of_level_2_keep_their_bytes() {
 fn commands_and_rows_of_level_3_keep_their_bytes() {
     let mut lines = Lines::default();
     for command in commands_of_level_3() {
-        let entry = codec::encode(&Proposal { stamp: time(1), command: command.clone() });
-        assert!(release_reads_entry(Level::V3, &entry) && !release_reads_entry(Level::V2, &entry), "{command:?}");
         lines.command(command);
     }
     namespace_rows_of_level_3(&mut lines);
@@ -366,8 +364,6 @@ fn commands_and_rows_of_level_3_keep_their_bytes() {
 fn commands_and_rows_of_level_4_keep_their_bytes() {
     let mut lines = Lines::default();
     for command in commands_of_level_4() {
-        let entry = codec::encode(&Proposal { stamp: time(1), command: command.clone() });
-        assert!(release_reads_entry(Level::V4, &entry) && !release_reads_entry(Level::V3, &entry), "{command:?}");
         lines.command(command);
     }
     let row = hosts::RosterRow { version: LogIndex(9), roster: roster() };
@@ -388,7 +384,7 @@ fn commands_of_level_4() -> [Command; 5] {
     [
         Command::Volumes(VolumesCommand::ResumeV2 { session: SESSION, resume, footprint }),
         Command::Volumes(VolumesCommand::ReleaseKept { session: SESSION }),
-        of_hosts(HostCommand::Begin { to: Level::V4, checked: 7 }),
+        of_hosts(HostCommand::Begin { to: Level(4), checked: 7 }),
         of_hosts(HostCommand::Amend(Box::new(Amendment { version, changed: roster(), forgotten: vec![11] }))),
         of_hosts(HostCommand::Issue { version, host: 11, purpose: Purpose::Administer }),
     ]
@@ -403,7 +399,7 @@ fn commands_and_rows_about_keys_keep_their_bytes() {
     let (holder, key) = (Holder::Storage(NodeId(2)), KeyId(3));
     let record = crate::command::HostCommand::RecordKey(KeyRecord::Certified { holder, key, generation: 5 });
     let command = Command::Cluster(ClusterCommand::Hosts(record));
-    assert!(!release_reads_entry(Level::V5, &codec::encode(&Proposal { stamp: time(1), command: command.clone() })));
+    assert!(!release_reads_entry(&codec::encode(&Proposal { stamp: time(1), command: command.clone() })));
     lines.command(command);
     let row = keys::AuthoritiesRow { keys: vec![key], is_recording: true, strangers: [4].into() };
     lines.row("authorities", keys::authorities(), row);
@@ -531,10 +527,7 @@ fn the_commands_and_rows_of_held_names_keep_their_bytes() {
         },
     ];
     for command in commands.map(Command::Volumes) {
-        assert!(!release_reads_entry(
-            Level::V5,
-            &codec::encode(&Proposal { stamp: time(1), command: command.clone() })
-        ));
+        assert!(!release_reads_entry(&codec::encode(&Proposal { stamp: time(1), command: command.clone() })));
         lines.command(command);
     }
     let row = entry::EntryRow { inode: InodeId(7), kind: FileKind::File, cookie: 11, maker: Some(maker) };

@@ -13,7 +13,6 @@ use crate::testing::disk::ShardDisk;
 use holdfast_store::{Batch, KeyRange, MemoryTable, Table, View};
 use holdfast_types::{InjectedBug, InjectedBugs, InodeId, LogIndex, ServerId, SessionId, ShardId};
 use holdfast_wire::admin::ServerPlace;
-use holdfast_wire::build::Build;
 use holdfast_wire::history::{HistoryReport, Trust};
 use holdfast_wire::namespace::{NewNode, Outcome, Query};
 use holdfast_wire::peer::PeerMessage;
@@ -478,18 +477,4 @@ fn single_server_restarts_but_refuses_mismatched_shards() {
         Recovered { cluster: server.disks[0].recover(), volumes: old.recover(), history: server.history.clone() };
     let refused = MetadataCore::new(world.config.clone(), recovered, world.now).map(drop);
     assert!(matches!(refused, Err(StartError::RolledBack { shard: VOLUMES, .. })), "{refused:?}");
-}
-
-#[test]
-fn first_release_peers_need_not_report() {
-    let mut world = World::new(3, 3, |config| config.build = Build::RELEASE_0_1).when_formed();
-    let [a, b, c] = world.roles();
-    world.crash(b, 1);
-    world.start(b);
-    world.isolated.extend([a, c]);
-    world.run(20);
-    assert!(world.core(b).waiting().is_some());
-    world.step(b, Input::Connected { from: Caller::Server(ServerId(a)), build: Build::RELEASE_0_1 });
-    world.run(2);
-    assert_eq!(world.core(b).waiting(), None);
 }

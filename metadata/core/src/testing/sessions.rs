@@ -333,50 +333,6 @@ fn extending_a_file_never_exposes_an_ended_sessions_writes() {
     world.check();
 }
 
-/// Below feature level 3, another session's truncation revokes a size reservation while a write under it may be in
-/// flight, so the trim may run first.
-#[test]
-fn late_write_under_a_revoked_reservation_stays_hidden() {
-    use holdfast_wire::namespace::SetAttributes;
-    let truncate = |inode, size| {
-        let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
-        Mutation::SetAttributes { inode, set }
-    };
-    let taken_back = || {
-        let mut world = super::levels::formed_with(holdfast_wire::build::Build::RELEASE_0_2);
-        let (first, second) = two_sessions(&mut world);
-        let f = world.create(first, ROOT, "f", NewNode::File).inode;
-        world.mutate(first, reserve(f, 500)).unwrap();
-        world.mutate(second, truncate(f, 5)).unwrap();
-        world.until("trimmed", |world| world.attributes(second, f).trim_from.is_none());
-        (world, first, second, f)
-    };
-    for ends in [false, true] {
-        let (mut world, first, second, f) = taken_back();
-        let now = world.attributes(first, f);
-        assert_eq!((now.size, now.size_bound), (5, 0));
-        world.check();
-        world.chunks_stuck = true;
-        if ends {
-            world.call(VOLUMES, first, Request::Detach).unwrap();
-            world.run(10);
-        } else {
-            // Its own truncation extends the file, but not to the end of what it wrote.
-            world.mutate(first, truncate(f, 200)).unwrap();
-        }
-        let now = world.attributes(second, f);
-        let size = if ends { 5 } else { 200 };
-        assert_eq!((now.size, now.trim_from), (size, Some(size)));
-        world.check();
-    }
-    // Once it reports that all its writes are within the size, no trim is pending.
-    let (mut world, first, second, f) = taken_back();
-    world.mutate(first, publish(f, 0, true)).unwrap();
-    world.mutate(second, truncate(f, 200)).unwrap();
-    assert_eq!(world.attributes(second, f).trim_from, None);
-    world.check();
-}
-
 #[test]
 fn leader_removes_chunks_only_once_the_map_names_it() {
     let mut world = World::formed(3, 3);

@@ -3,16 +3,14 @@
 use super::fences::begin_fence;
 use super::rebuild::{place, pool, work};
 use super::snapshots::{admin, ask, mount, new_snapshot, unmount};
-use super::{RESERVE, World, envelope, levels, restore};
+use super::{RESERVE, World, envelope, restore};
 use crate::api::Caller;
 use crate::restore::RestoreError;
-use holdfast_types::{Generation, GroupRange, InodeId, MapVersion, NodeId, SessionId, SetId, ShardId};
+use holdfast_types::{Generation, GroupRange, InodeId, NodeId, SessionId, SetId, ShardId};
 use holdfast_wire::admin::{HeldByNode, StoragePlace};
-use holdfast_wire::build::Build;
 use holdfast_wire::codec;
-use holdfast_wire::compat::result_for;
 use holdfast_wire::health::Health;
-use holdfast_wire::map::{ClusterMap, MapUpdate};
+use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, VolumeUsage};
 use holdfast_wire::pools::Placement;
@@ -58,15 +56,6 @@ pub(super) fn usage(world: &mut World, session: SessionId) -> VolumeUsage {
     usage
 }
 
-/// What a mount of release 0.1.0 gets in place of a response.
-fn as_released(response: Response) -> Result<Response, MetadataError> {
-    result_for(&Build::RELEASE_0_1, &Ok(response.clone())).unwrap_or(Ok(response))
-}
-
-pub(super) fn opened(volume: VolumeRecord) -> Response {
-    Response::SessionOpened { session: SessionId(1), volume, map_min: MapVersion(1) }
-}
-
 #[test]
 fn a_volume_its_snapshots_and_its_clones_use_one_set() {
     let mut world = World::formed(3, 3);
@@ -104,15 +93,7 @@ fn a_volume_its_snapshots_and_its_clones_use_one_set() {
 }
 
 #[test]
-fn an_own_number_of_replicas_needs_level_2() {
-    let mut world = levels::mixed();
-    let error = create(&mut world, "scratch", Some(1)).unwrap_err().to_string();
-    assert!(error.contains("own number of replicas needs feature level 2"), "{error}");
-    assert_eq!((create(&mut world, "usual", Some(3)).unwrap().replicas(), world.map().added), (None, None));
-}
-
-#[test]
-fn a_large_pool_gives_new_volumes_more_groups_and_old_mounts_can_use_them() {
+fn a_large_pool_gives_new_volumes_more_groups() {
     let mut world = World::formed(3, 9);
     let (large, scratch) = (create(&mut world, "large", None).unwrap(), create(&mut world, "one", Some(1)).unwrap());
     let (_, main) = mount(&mut world, "main");
@@ -123,24 +104,7 @@ fn a_large_pool_gives_new_volumes_more_groups_and_old_mounts_can_use_them() {
         let homes = map.homes.iter().flatten().filter(|place| place.0 == node).count();
         assert!((160..=180).contains(&homes), "{node} has {homes} of 1536 homes");
     }
-    let full = |map: ClusterMap| Response::Map(MapUpdate::Full(map.into()));
-    assert_eq!(as_released(full(map.clone())), Ok(full(ClusterMap { added: None, ..map.clone() })));
-    assert!(map.views.len() == 512 && as_released(opened(large)).is_ok());
-    assert!(as_released(opened(scratch)).unwrap_err().to_string().contains("upgrade this host"));
-    world.storage.get_mut(&2).unwrap().incarnation += 1;
-    world.run(40);
-    let changes = admin(&mut world, Request::GetMap { have: map.version, wait: false }).unwrap();
-    let sets = |response: Response| {
-        let Response::Map(MapUpdate::Delta(delta)) = response else { panic!("no delta") };
-        delta.views.iter().map(|(group, _)| group.set().0).collect::<BTreeSet<_>>()
-    };
-    assert_eq!((sets(as_released(changes.clone()).unwrap()), sets(changes)), ([0].into(), [0, 1].into()));
-    let mut inspect = |inodes| {
-        let request = envelope(ShardId::VOLUMES, SessionId::NONE, Request::InspectInodes { inodes });
-        world.call_as(Caller::Admin, request).result
-    };
-    assert!(inspect(vec![(main.id, InodeId::ROOT)]).unwrap_err().to_string().contains("use the new binary"));
-    assert!(inspect(Vec::new()).is_ok(), "a backup of the metadata sends this");
+    assert_eq!(map.views.len(), 512);
 }
 
 #[test]

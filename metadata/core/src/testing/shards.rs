@@ -7,11 +7,9 @@ use crate::api::{Caller, Config, Input, ticks};
 use holdfast_types::fault::{DiskFault, FaultKind};
 use holdfast_types::{Generation, InjectedBug, InjectedBugs, InodeId, ServerId, SessionId, ShardId};
 use holdfast_wire::admin::{ServerPlace, SessionState};
-use holdfast_wire::build::Build;
 use holdfast_wire::codec;
-use holdfast_wire::compat::{OLD_TOOL, result_for};
 use holdfast_wire::health::{CLUSTER, Health};
-use holdfast_wire::map::{ClusterMap, MapUpdate};
+use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query};
 use holdfast_wire::peer::PeerMessage;
@@ -236,19 +234,6 @@ fn each_of_three_shards_replaces_its_leader_at_once() {
 }
 
 #[test]
-fn an_old_caller_brings_the_leadership_back_to_the_servers_that_it_knows() {
-    let mut world = World::sharded(3, |_| {});
-    (1..=3).for_each(|id| world.crash(id, id));
-    world.until("another shard leads", |world| world.leader(ShardId::CLUSTER).is_some());
-    (1..=3).for_each(|id| world.start(id));
-    world.run(100);
-    assert!(world.leader(ShardId::CLUSTER) > Some(3));
-    (1..=3).flat_map(servers_of).for_each(|id| world.step(id, Input::OldCallerSeeksLeader));
-    world.run(5);
-    assert_eq!(world.leader(ShardId::CLUSTER), world.leader(ShardId::VOLUMES));
-}
-
-#[test]
 fn a_family_stays_in_its_shard_through_its_whole_life() {
     let (mut world, session, volume) = with_volume_in_two(|_| {});
     let inode = world.create(session, ROOT, "file", NewNode::File).inode;
@@ -329,22 +314,15 @@ fn a_server_sends_requests_for_other_shards_on_and_refuses_misdirected_ones() {
     let asked = world.ask_as(1, Caller::Client, envelope(TWO, session, Request::Detach));
     let result = world.take(asked).unwrap().result;
     assert!(matches!(result, Err(MetadataError::NotLeader { hint: Some(ServerId(21..=23)) })), "{result:?}");
-    let attach = Request::Attach { volume: volume.clone(), client: ClientRecord::default(), read_only: false };
-    assert!(refusal(world.call(ShardId::VOLUMES, session, attach)).contains(OLD_TOOL));
+    let attach = Request::Attach { volume, client: ClientRecord::default(), read_only: false };
+    assert!(refusal(world.call(ShardId::VOLUMES, session, attach)).contains("another metadata shard"));
     let leader = world.leader(ShardId::VOLUMES).unwrap();
     let end = envelope(ShardId::VOLUMES, SessionId::NONE, Request::EndSession { session });
     let asked = world.ask_as(leader, Caller::Admin, end);
     world.run(5);
     assert!(world.take(asked).unwrap().result.is_err() && renew(&mut world, session, 0).is_ok());
 
-    let opened = Ok(Response::SessionOpened { session, volume, map_min: Default::default() });
-    assert!(refusal(result_for(&Build::RELEASE_0_2, &opened).unwrap()).contains("upgrade this host"));
-    let map = Ok(Response::Map(MapUpdate::Full(world.map().into())));
-    let Some(Ok(Response::Map(MapUpdate::Full(old)))) = result_for(&Build::RELEASE_0_2, &map) else { panic!() };
-    assert_eq!((old.service_terms.iter().count(), world.map().service_terms.iter().count()), (1, 2));
-    assert_eq!((old.servers.len(), old.holders.len(), world.map().servers_of(TWO).len()), (3, 0, 3));
     assert_eq!(codec::decode::<ClusterMap>(&codec::encode(&world.map())).unwrap(), world.map());
-    assert!(result_for(&Build::THIS, &map).is_none() && result_for(&Build::THIS, &opened).is_none());
 }
 
 #[test]
@@ -403,9 +381,6 @@ fn a_shard_has_one_founder_which_may_be_called_off() {
     world.announce(TWO, 24, false).unwrap();
     world.make_server_of(ShardId(3), 24, true);
     world.until("it stops", |world| world.servers[&24].stopped.as_ref().is_some_and(|why| why.contains("shard 2")));
-
-    let mut old = World::new(3, 3, |config| config.build = Build::RELEASE_0_2).when_formed();
-    assert!(refusal(old.announce(TWO, 21, true)).contains("upgrade finalize"));
 }
 
 #[test]

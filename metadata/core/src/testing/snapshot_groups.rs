@@ -12,7 +12,6 @@ use crate::tables::Row;
 use crate::tables::snapshot::{TreeRow, tree};
 use holdfast_store::{Batch, Table};
 use holdfast_types::{InodeId, SessionId, ShardId, VolumeId};
-use holdfast_wire::build::Build;
 use holdfast_wire::family::MEMBERS_MAX;
 use holdfast_wire::metadata::{Envelope, Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{NewNode, Query};
@@ -277,17 +276,6 @@ fn a_silent_idle_mount_is_skipped_only_once_the_nodes_have_every_layer() {
     world.storage.get_mut(&1).unwrap().deaf = false;
     assert_eq!(result(&mut world, request, &[live]).unwrap()[1].lacks_writes_of(), None);
     renew(&mut world, idle, 0).unwrap();
-}
-
-#[test]
-fn a_group_needs_level_5_and_a_single_snapshot_does_not() {
-    let mut world = super::levels::formed_with(Build::RELEASE_0_4);
-    take(&mut world, MAIN, "single", None);
-    let new = new_group(&mut world, &[MAIN], "s");
-    for request in [SnapshotRequest::CheckGroup(new.clone()), SnapshotRequest::CreateGroup(new)] {
-        let refused = ask(&mut world, request).unwrap_err().to_string();
-        assert!(refused.contains("a group snapshot needs feature level 5"), "{refused}");
-    }
 }
 
 /// Asserts that a group of a new volume and this one is refused, beforehand and at its seal, and leaves nothing.

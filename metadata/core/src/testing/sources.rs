@@ -1,10 +1,9 @@
 //! Tests that groups restart from their disks' evidence, through the leader and the log.
 
 use super::{Storage, World, envelope};
-use crate::api::{Caller, Input, ticks};
+use crate::api::{Caller, ticks};
 use holdfast_types::limits::{NODE_TTL, REFORM_TIMEOUT};
 use holdfast_types::{DiskId, Epoch, GroupId, Incarnation, NodeId, OpCount, OpNumber, SessionId, ShardId};
-use holdfast_wire::build::Build;
 use holdfast_wire::evidence::{DiskEvidence, IncarnationRecord, JournalPositions, NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
@@ -139,17 +138,4 @@ fn an_idle_cluster_adds_nothing_to_its_log() {
     let before = applied(&world);
     world.run(100);
     assert_eq!(applied(&world), before);
-}
-
-#[test]
-fn nodes_of_the_first_release_restart_their_groups_without_evidence() {
-    let mut world = World::new(3, 3, |_| {});
-    for id in 1..=3 {
-        world.step(id, Input::Connected { from: Caller::Storage(NodeId(1)), build: Build::RELEASE_0_1 });
-    }
-    let mut world = world.when_formed();
-    (1..=3).for_each(|node| stop(&mut world, node));
-    restart(&mut world, 3, None);
-    assert_eq!(in_sync(&mut world), [(3, 2)]);
-    world.check();
 }

@@ -5,7 +5,6 @@ use super::{World, create};
 use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, SetAttributes, Staged};
 
@@ -108,15 +107,4 @@ fn the_end_of_a_session_purges_uncommitted_content_and_no_file_gets_its_generati
     world.mutate(next, Mutation::SetAttributes { inode, set: truncation() }).unwrap();
     assert!(world.attributes(next, inode).generation > left.generation);
     world.check();
-}
-
-#[test]
-fn staging_needs_level_3() {
-    let mut world = super::levels::mixed();
-    let (session, _) = world.attach();
-    let [inode] = numbers(&mut world, session);
-    let content = Staged { generation: Generation(2), size: 1, mtime: None };
-    for mutation in [Mutation::Stage { inodes: vec![inode] }, create_written(inode, content, false)] {
-        super::levels::assert_awaits_level(&mut world, session, mutation, Level::V3);
-    }
 }

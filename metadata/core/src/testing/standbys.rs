@@ -1,13 +1,11 @@
 //! Who may use a standby, and what its attempts and its promotion leave.
 
-use super::levels::formed_with;
 use super::snapshots::{admin, ask, finish, mount, new_snapshot, unmount};
 use super::{World, envelope, name, restore};
 use crate::api::Caller;
 use crate::cluster::schedules::scheduling::scheduler;
 use holdfast_types::{InodeId, InstanceGeneration, SessionId, ShardId, VolumeId};
 use holdfast_wire::branches::{Branches, Cause, Descent};
-use holdfast_wire::build::Build;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{NewNode, Query};
 use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, StandbyStatus, Target};
@@ -194,28 +192,21 @@ fn a_metadata_restore_stops_a_standby_which_may_have_been_promoted_since() {
 }
 
 #[test]
-fn from_level_4_a_promotion_starts_a_branch_that_no_user_can_remove() {
-    let at_level_4 = (World::formed(3, 3), &[Cause::Replacement, Cause::Promotion][..]);
-    for (mut world, causes) in [at_level_4, (formed_with(Build::RELEASE_0_3), &[])] {
-        follow(&mut world, "db", 0).unwrap();
-        reach(&mut world, "first");
-        let (cluster, source) = reach(&mut world, "second").source;
-        let number = status(&mut world).unwrap().standby.number;
-        change(&mut world, StandbyChange::Stop { number }).unwrap();
-        change(&mut world, StandbyChange::Promote { number }).unwrap();
-        // The first request has an old version, and so only reads.
-        for (version, version_after) in [(0, 1), (1, 2)] {
-            let answer = admin(&mut world, Request::LabelVolume { volume: MAIN, version, labels: Labels::new() });
-            let Ok(Response::VolumeFacts(facts)) = answer else { panic!("{answer:?}") };
-            let found: Vec<Cause> = Branches::of(&facts[0].labels).0.iter().map(|branch| branch.cause).collect();
-            assert_eq!((&found[..], facts[0].labels_version), (causes, version_after));
-            assert_eq!(Descent::of(&facts[0].labels).has_ancestor(cluster, source), !causes.is_empty());
-        }
-        world.check();
+fn a_promotion_starts_a_branch_that_no_user_can_remove() {
+    let mut world = World::formed(3, 3);
+    follow(&mut world, "db", 0).unwrap();
+    reach(&mut world, "first");
+    let (cluster, source) = reach(&mut world, "second").source;
+    let number = status(&mut world).unwrap().standby.number;
+    change(&mut world, StandbyChange::Stop { number }).unwrap();
+    change(&mut world, StandbyChange::Promote { number }).unwrap();
+    // The first request has an old version, and so only reads.
+    for (version, version_after) in [(0, 1), (1, 2)] {
+        let answer = admin(&mut world, Request::LabelVolume { volume: MAIN, version, labels: Labels::new() });
+        let Ok(Response::VolumeFacts(facts)) = answer else { panic!("{answer:?}") };
+        let found: Vec<Cause> = Branches::of(&facts[0].labels).0.iter().map(|branch| branch.cause).collect();
+        assert_eq!((&found[..], facts[0].labels_version), (&[Cause::Replacement, Cause::Promotion][..], version_after));
+        assert!(Descent::of(&facts[0].labels).has_ancestor(cluster, source));
     }
-}
-
-#[test]
-fn there_is_no_standby_below_level_3() {
-    refuses(follow(&mut formed_with(Build::RELEASE_0_2), "db", 0), "level 3");
+    world.check();
 }

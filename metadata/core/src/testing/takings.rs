@@ -11,7 +11,6 @@ use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::footprint::{Contact, Footprint, LockName, ResumeRule, SharedLog};
 use holdfast_wire::lease::{FileUse, Reservation, TurnTerms};
-use holdfast_wire::level::Level;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{ClientRecord, Envelope, Request};
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes};
@@ -324,14 +323,6 @@ fn an_overwrite_after_a_readers_fence_keeps_the_holder_out_before_its_commit() {
     hosts.world.mutate(new, open(inode)).unwrap();
     hosts.fence();
     assert_eq!(hosts.send(new, Query::Take { inode }, &[]), 0);
-    hosts.assert_stays_out("which this mount held");
-}
-
-#[test]
-fn an_old_mount_takes_a_file_by_opening_it_for_writing() {
-    let mut hosts = Hosts::new();
-    hosts.world.speaks = Level::V4;
-    assert!(hosts.send(hosts.new, open(hosts.file), &[]) >= 10);
     hosts.assert_stays_out("which this mount held");
 }
 

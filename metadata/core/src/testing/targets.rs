@@ -65,30 +65,6 @@ fn a_target_remembers_its_first_repository_until_it_moves_or_is_told_to_forget()
 }
 
 #[test]
-fn no_repository_is_recorded_below_level_3() {
-    let mut world = formed_with(Build::RELEASE_0_2);
-    define(&mut world, at("/a"));
-    let refusal = set(&mut world, Caller::Admin, "/a", None);
-    assert!(matches!(&refusal, Err(MetadataError::Invalid { reason }) if reason.contains("level 3")), "{refusal:?}");
-}
-
-#[test]
-fn a_time_of_day_needs_level_3() {
-    for (mut world, is_allowed) in [(formed_with(Build::RELEASE_0_2), false), (World::formed(3, 3), true)] {
-        let mut labels = Default::default();
-        Schedule::parse(Some("0 2 * * *=1"), None, None).unwrap().write(&mut labels);
-        let create = Request::CreateVolume {
-            name: "scheduled".into(),
-            limits: Default::default(),
-            labels,
-            open: Default::default(),
-        };
-        let result = world.call_as(Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, create)).result;
-        assert_eq!(result.is_ok(), is_allowed, "{result:?}");
-    }
-}
-
-#[test]
 fn a_task_of_a_target_runs_like_one_of_a_volume_and_leaves_nothing_behind() {
     let mut world = World::formed(3, 3);
     let set = |rules: Option<&str>| ScheduleRequest::SetTargetTask {

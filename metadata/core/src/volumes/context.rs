@@ -68,13 +68,11 @@ impl VolumesContext<'_> {
         self.cluster.machine.level()
     }
 
-    /// Checks that this shard has a feature.
-    pub(super) fn require(&self, feature: Feature) -> Result<(), MetadataError> {
-        self.volumes.machine.level().require(feature).map_err(|error| match self.level().has(feature) {
-            // This shard follows shard 0 through its own log, a moment later.
-            true => MetadataError::Unavailable { reason: "the feature level is rising; try again".into() },
-            false => error.into(),
-        })
+    /// Proposes shard 0's feature level, if this server leads a shard that has a lower one.
+    pub(crate) fn follow_level(&mut self) {
+        if self.volumes.machine.level() < self.level() && self.volumes.is_ready_to_lead() {
+            self.propose_own(Work::Level, VolumesCommand::RaiseLevel { to: self.level() });
+        }
     }
 
     /// Checks that this shard has a feature that a mount uses. The mount must try again otherwise: it has seen the level

@@ -10,6 +10,7 @@ use super::sessions::make_root;
 use crate::command::{FamilyChange, TakeSnapshot};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::session::{self, Phase, SessionRow};
 use crate::tables::versions::{self, FamilyRow, MemberRow, VERSIONED};
@@ -227,7 +228,7 @@ pub(super) fn sweep(txn: &mut Txn<'_>, id: VolumeId, rows: usize) -> Applied<Res
     // A server takes no step for a table that is newer than its release.
     let level = txn.level()?;
     let tables = VERSIONED.iter().filter(|table| match **table {
-        loss::LOST => level.has(Feature::LostFileIndex),
+        loss::LOST => Revision::LostFileIndex.holds_at(level),
         held::BELOW => level.has(Feature::HeldNames),
         _ => true,
     });

@@ -28,7 +28,6 @@ use crate::tables::mark;
 use holdfast_types::{Generation, InodeId, LogIndex, SessionId, VolumeId};
 use holdfast_wire::growth::{GROWN_FILES_MAX, Growth};
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, Response};
 use holdfast_wire::namespace::{Attributes, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
@@ -151,9 +150,6 @@ pub(super) struct Announcements {
 impl Announcements {
     /// Takes a session's request, which confirms the announcements up to `seen`.
     pub(super) fn watch(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, session: SessionId, seen: LogIndex) {
-        if let Err(error) = cx.require(Feature::GrowthAnnouncements) {
-            return cx.refuse(waiter.asker, error);
-        }
         if cx.session_state(session).is_err() {
             // The refusal ends the mount. A deposed leader lacks the sessions that its successor has admitted.
             return cx.read(ReadFor::Query(waiter, session, Query::AwaitGrowth { seen }));

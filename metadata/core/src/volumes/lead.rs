@@ -47,7 +47,6 @@ use holdfast_wire::changes::Peek;
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::footprint::Footprint;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{self, MetadataError, Response};
 use holdfast_wire::namespace::{self, Query};
 use holdfast_wire::peer::PoolSpace;
@@ -87,17 +86,11 @@ impl VolumesLead {
         match request {
             VolumesRequest::Session(request) => self.session_request(cx, waiter, header, request),
             VolumesRequest::Inspect(request) => cx.read(ReadFor::Inspection(waiter, request)),
-            VolumesRequest::CreateSnapshots(new, feature) => match cx.require(feature) {
-                Ok(()) => self.snapshotting.request(cx, waiter, new),
-                Err(error) => cx.refuse(waiter.asker, error),
-            },
-            VolumesRequest::MeasureFamily { family, age_ms_max } => match cx.require(Feature::Snapshots) {
-                Ok(()) => {
-                    let held = self.cleaner.measure(cx, family, Duration::from_millis(age_ms_max));
-                    cx.answer(waiter.asker, None, Ok(Response::Held(held)));
-                }
-                Err(error) => cx.refuse(waiter.asker, error),
-            },
+            VolumesRequest::CreateSnapshots(new) => self.snapshotting.request(cx, waiter, new),
+            VolumesRequest::MeasureFamily { family, age_ms_max } => {
+                let held = self.cleaner.measure(cx, family, Duration::from_millis(age_ms_max));
+                cx.answer(waiter.asker, None, Ok(Response::Held(held)));
+            }
             VolumesRequest::AcceptZeros { volume, cleared, forked } => {
                 let result = self.cleaner.accept_zeros(cx, volume, cleared, forked).map(|()| Response::Done);
                 cx.answer(waiter.asker, None, result);
@@ -116,7 +109,7 @@ impl VolumesLead {
         header: SessionHeader,
         request: SessionRequest,
     ) {
-        let SessionHeader { session, sequence, answered_below, term, bypassed, speaks } = header;
+        let SessionHeader { session, sequence, answered_below, term, bypassed } = header;
         if session == SessionId::NONE || session.is_service() {
             let reason = "a request to a volume needs a session".into();
             return cx.refuse(waiter.asker, MetadataError::Invalid { reason });
@@ -137,14 +130,14 @@ impl VolumesLead {
             return cx.refuse(waiter.asker, error);
         }
         if let SessionRequest::Query(query) = &request {
-            self.leasing.with_leases(cx, |leases, view, _| leases.note_query(view, session, query, speaks));
+            self.leasing.with_leases(cx, |leases, view, _| leases.note_query(view, session, query));
         }
         match request {
             SessionRequest::Mutate(mutation) => {
-                if let Err(error) = mutation.features().try_for_each(|feature| cx.require_for_mount(feature)) {
+                if let Err(error) = mutation.feature().map_or(Ok(()), |feature| cx.require_for_mount(feature)) {
                     return cx.refuse(waiter.asker, error);
                 }
-                let (mutation, sender) = Sender::of(mutation, speaks);
+                let (mutation, sender) = Sender::of(mutation);
                 let command = VolumesCommand::Mutate { session, sequence, answered_below, term, mutation };
                 self.mutate(
                     cx,
@@ -152,10 +145,9 @@ impl VolumesLead {
                     MutationRequest { session, sequence, command, bypassed, has_rival: false, sender },
                 );
             }
-            SessionRequest::Query(Query::Take { inode }) => match cx.require_for_mount(Feature::Takings) {
-                Ok(()) => self.take(cx, TakeQuery { waiter, session, term, inode, is_logged: false }),
-                Err(error) => cx.refuse(waiter.asker, error),
-            },
+            SessionRequest::Query(Query::Take { inode }) => {
+                self.take(cx, TakeQuery { waiter, session, term, inode, is_logged: false })
+            }
             SessionRequest::Query(Query::AwaitGrowth { seen }) => self.announcements.watch(cx, waiter, session, seen),
             SessionRequest::Query(Query::AwaitChanges { after }) => {
                 let writers = self.feeds.subscribe(cx, waiter, session, after, None);
@@ -166,10 +158,12 @@ impl VolumesLead {
                 self.leasing.wake_renewals(cx, &writers);
             }
             SessionRequest::Query(Query::ReportWrites(report)) => self.feeds.report(cx, waiter, session, report),
-            SessionRequest::Query(Query::Peek(peek)) => match cx.require_for_mount(peek.feature()) {
-                Ok(()) => cx.read(ReadFor::Query(waiter, session, Query::Peek(peek))),
-                Err(error) => cx.refuse(waiter.asker, error),
-            },
+            SessionRequest::Query(Query::Peek(peek)) => {
+                match peek.feature().map_or(Ok(()), |feature| cx.require_for_mount(feature)) {
+                    Ok(()) => cx.read(ReadFor::Query(waiter, session, Query::Peek(peek))),
+                    Err(error) => cx.refuse(waiter.asker, error),
+                }
+            }
             SessionRequest::Query(Query::Spent(spent)) => {
                 let allowed = self.leasing.meters().charge(cx, session, &spent).map(namespace::Outcome::Allowed);
                 cx.answer(waiter.asker, None, allowed.map(Response::Outcome));
@@ -213,7 +207,7 @@ impl VolumesLead {
         }
     }
 
-    /// Queues a resume. With a footprint it needs a higher feature level, and has a command of its own.
+    /// Queues a resume. With a footprint it has a command of its own.
     fn resume(
         &mut self,
         cx: &mut VolumesContext<'_>,
@@ -222,11 +216,11 @@ impl VolumesLead {
         resume: Box<Resume>,
         footprint: Option<Box<Footprint>>,
     ) {
-        let Some(footprint) = footprint else { return self.waiting.resume(cx, waiter, session, resume) };
-        match cx.require_for_mount(footprint.feature()) {
-            Ok(()) => self.waiting.attach(cx, waiter, session, VolumesCommand::ResumeV2 { session, resume, footprint }),
-            Err(error) => cx.refuse(waiter.asker, error),
-        }
+        let command = match footprint {
+            Some(footprint) => VolumesCommand::ResumeV2 { session, resume, footprint },
+            None => VolumesCommand::Resume { session, resume },
+        };
+        self.waiting.attach(cx, waiter, session, command);
     }
 
     /// Records that a session is alive, and lets the requests go on that have waited for that.
@@ -672,9 +666,6 @@ impl VolumesLead {
                     .map(Response::InodeVersions)
                     .map_err(|reason| MetadataError::Unavailable { reason }),
                 // A backup of the metadata asks about no inode, only to learn the leader's log index.
-                InspectionRequest::Inodes { inodes } if !inodes.is_empty() && cx.cluster.machine.has_grown() => {
-                    Err(MetadataError::Invalid { reason: holdfast_wire::compat::OLD_FSCK.into() })
-                }
                 InspectionRequest::Inodes { inodes } => crate::fsck::inodes(&**cx.volumes.table(), &inodes)
                     .map(Response::Inodes)
                     .map_err(|reason| MetadataError::Unavailable { reason }),
@@ -783,11 +774,8 @@ impl VolumesLead {
         self.waiting.look_again();
     }
 
-    /// Follows shard 0's feature level, and advances session changes and chunk removal.
+    /// Advances session changes and chunk removal.
     pub(crate) fn drive(&mut self, cx: &mut VolumesContext<'_>) {
-        if cx.volumes.machine.level() < cx.level() && cx.volumes.is_ready_to_lead() {
-            cx.propose_own(Work::Level, VolumesCommand::RaiseLevel { to: cx.level() });
-        }
         if !cx.liveness.is_leading() || !cx.volumes.is_ready_to_lead() {
             return;
         }

@@ -16,7 +16,6 @@ use crate::{compat, replies};
 use holdfast_types::{InodeId, SessionId, Term, VolumeId, check};
 use holdfast_wire::lease::{Leased, Rights};
 use holdfast_wire::leased_query::{AnsweredAhead, LeasedOutcome, SMALL_DIRECTORY_ENTRIES};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, MetadataError, Response};
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, Outcome, Query};
 use holdfast_wire::open::XATTR_PREFIX;
@@ -35,9 +34,7 @@ pub(super) fn answer(
     query: &Query,
 ) -> Option<Answer> {
     let leads_term = term == cx.volumes.term() && cx.liveness.is_leading() && cx.volumes.is_ready_to_lead();
-    if check!("a query without a lease of this term needs ReadIndex", !leads_term)
-        || !cx.volumes.machine.level().has(Feature::LeasedQueries)
-    {
+    if check!("a query without a lease of this term needs ReadIndex", !leads_term) {
         return None;
     }
     let row = cx.volumes.machine.sessions().get(&session)?;

@@ -14,6 +14,7 @@
 use crate::command::Measured;
 use crate::error::Applied;
 use crate::ops::{Op, block_map, find_inode, settle_bounds};
+use crate::revisions::Revision;
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::taking::{self, RecoveredRow};
 use crate::tables::{absence, mark};
@@ -22,7 +23,6 @@ use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, GroupId, GroupRange, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
 use std::collections::BTreeSet;
 
 /// The recovered lengths that are recorded for one absent session. Each is a file that grew in its last second, and the
@@ -53,7 +53,7 @@ pub(crate) fn groups_of(volume: VolumeId, inode: InodeId, first: u64, end: u64, 
 /// Turns an ended session's delegation of an empty file into a write lease, so that its length is recovered too. The
 /// mount may have answered `close` once the file's first content was stored.
 pub(super) fn keep_first_content(op: &mut Op<'_, '_>, inode: InodeId, at: LogIndex) -> Applied<()> {
-    if op.delegation(inode)?.is_none() || !op.txn.level()?.has(Feature::SizedCloses) {
+    if op.delegation(inode)?.is_none() || !Revision::SizedCloses.holds_at(op.txn.level()?) {
         return Ok(());
     }
     let row = find_inode(op.txn, op.volume, inode)?;
@@ -90,7 +90,7 @@ pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) 
         if length > row.size {
             block_map::grow(&mut op, inode, &mut row, length)?;
             // The time of the write is unknown, but no later than now.
-            if op.txn.level()?.has(Feature::TrackedOverwrites) {
+            if Revision::TrackedOverwrites.holds_at(op.txn.level()?) {
                 row.advance_times(stamp);
             } else {
                 row.mtime = row.mtime.max(stamp);
@@ -110,7 +110,7 @@ pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) 
 fn note_recovered(txn: &mut Txn<'_>, volume: VolumeId, inode: InodeId, length: u64) -> Applied<()> {
     let writer = txn.get_raw(&mark::bound(SessionId::SERVICE, volume, inode))?.map(|value| mark::writer_of(&value));
     let Some(writer) = writer else { return Ok(()) };
-    if !txn.level()?.has(Feature::Takings) || txn.get_raw(&absence::key(writer))?.is_none() {
+    if !Revision::Takings.holds_at(txn.level()?) || txn.get_raw(&absence::key(writer))?.is_none() {
         return Ok(());
     }
     let mut row: RecoveredRow = txn.get(&taking::recovered(writer))?.unwrap_or_default();

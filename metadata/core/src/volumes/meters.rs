@@ -9,7 +9,6 @@ use crate::api::ticks;
 use crate::requests::volumes::SessionRequest;
 use holdfast_types::bucket::{Bucket, Position};
 use holdfast_types::{Instant, SessionId, VolumeId};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Event, MetadataError};
 use holdfast_wire::namespace::Query;
 use holdfast_wire::rate_cap::{self, RateCaps};
@@ -106,7 +105,6 @@ impl Meters {
         session: SessionId,
         spent: &Spent,
     ) -> Result<Allowance, MetadataError> {
-        cx.require(Feature::RateLimits)?;
         // A deposed leader lacks the sessions that its successor has admitted, so only a renewal may end a mount.
         let unknown = || MetadataError::Unavailable { reason: format!("session {} is not known here", session.0) };
         let volume = payer_of(cx, session).ok_or_else(unknown)?;

@@ -70,6 +70,7 @@ use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Machine, Output};
 use crate::ops::Op;
+use crate::revisions::Revision;
 use crate::session_table::{InVolume, SessionTable};
 use crate::tables::held::{self, MakerRow};
 use crate::tables::inode::{self, InodeRow};
@@ -90,7 +91,7 @@ use crate::txn::{Observation, Txn, decode};
 use holdfast_store::{Batch, KeyRange, View};
 use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp, VolumeId};
 use holdfast_wire::lease::{Grant, Rights, Scope};
-use holdfast_wire::level::{Feature, Level};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::open::OpenPolicy;
@@ -602,17 +603,17 @@ fn set_member<T: Ord>(set: &mut BTreeSet<T>, member: T, is_member: bool) {
 
 fn raise_level(txn: &mut Txn<'_>, at: LogIndex, to: Level) -> Applied<Response> {
     let from = txn.level()?;
-    let gains = |feature| !from.has(feature) && to.has(feature);
-    if gains(Feature::BlockCounts) {
+    let gains = |revision: Revision| !revision.holds_at(from) && revision.holds_at(to);
+    if gains(Revision::BlockCounts) {
         recount_queue::search_all(txn, |_| true)?;
     }
-    if gains(Feature::LostFileIndex) {
+    if gains(Revision::LostFileIndex) {
         recount_queue::search_all(txn, VolumeRow::was_restored)?;
     }
-    if gains(Feature::LeftoverPurges) {
+    if gains(Revision::LeftoverPurges) {
         families::sweep_chunks_again(txn)?;
     }
-    if gains(Feature::Footprints) {
+    if gains(Revision::Footprints) {
         traces::begin(txn, at);
     }
     txn.put(level::key(), &LevelRow(from.max(to)));
@@ -649,7 +650,7 @@ fn cleaned(txn: &mut Txn<'_>, purged: &[queue::Content], trimmed: &[Trimmed]) ->
         let mut row =
             row.ok_or_else(|| Fail::Broken(format!("{}: {} is trimmed but missing", done.volume, done.inode)))?;
         row.trim = None;
-        if txn.level()?.has(Feature::LeftoverPurges) {
+        if Revision::LeftoverPurges.holds_at(txn.level()?) {
             row.note_emptied(done.from, done.to);
         }
         txn.put(key, &row);

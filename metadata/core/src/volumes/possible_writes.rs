@@ -11,11 +11,11 @@
 
 use super::traces::{self, Trace};
 use crate::error::Applied;
+use crate::revisions::Revision;
 use crate::tables::{lease, mark, number_at};
 use crate::txn::Txn;
 use holdfast_types::{InodeId, LogIndex, VolumeId};
 use holdfast_wire::lease::BATCH_MAX;
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 use std::collections::BTreeSet;
 
@@ -54,7 +54,7 @@ pub(super) fn granted(txn: &mut Txn<'_>, at: LogIndex, volume: VolumeId) -> Appl
 }
 
 fn record(txn: &mut Txn<'_>, at: LogIndex, volume: VolumeId, inode: InodeId) -> Applied<()> {
-    if txn.level()?.has(Feature::Revalidation) {
+    if Revision::Revalidation.holds_at(txn.level()?) {
         Trace::Writable(inode).record(txn, volume, at, at)?;
     }
     Ok(())
@@ -65,10 +65,9 @@ pub(super) fn unchanged(txn: &Txn<'_>, volume: VolumeId, files: &[(InodeId, LogI
     if files.len() > BATCH_MAX {
         return Err(NamespaceError::Invalid.into());
     }
-    let is_recording = txn.level()?.has(Feature::Revalidation);
     let mut unchanged = Vec::new();
     for (inode, since) in files.iter().copied() {
-        let is_known = is_recording && traces::covers(txn, since)?;
+        let is_known = traces::covers(txn, since)?;
         if is_known && Trace::Writable(inode).is_after(txn, volume, since)? == Some(false) {
             unchanged.push(inode);
         }

@@ -55,7 +55,6 @@ use holdfast_types::{
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use holdfast_wire::family::Held as HeldSpace;
 use holdfast_wire::family::branch;
-use holdfast_wire::level::Feature;
 use holdfast_wire::loss::{ACCEPTED_MAX, Marks};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Query;
@@ -239,7 +238,6 @@ impl Cleaner {
         cleared: Vec<ChunkKey>,
         forked: Vec<ChunkKey>,
     ) -> Result<(), MetadataError> {
-        cx.require(Feature::GivenUpBlocks)?;
         let machine = &cx.cluster.machine;
         let invalid = |reason: &str| Err(MetadataError::Invalid { reason: reason.into() });
         let Some(family) = machine.volumes.get(&volume).map(|row| row.record.family()) else {
@@ -390,7 +388,7 @@ impl Cleaner {
         let volumes = cx.volumes.machine.dropped().iter().filter(|(_, row)| **row == DroppedRow::Chunks);
         let volumes = volumes.map(|(volume, _)| (Target::Volume(*volume), volume_job(*volume, groups)));
         let surveys = cx.volumes.machine.families().values().filter(|row| self.surveys.is_due(row)).map(|row| {
-            let (survey, ops) = Survey::begin(row, cx.volumes.machine.level(), cx.now, cx.config.bugs);
+            let (survey, ops) = Survey::begin(row, cx.now, cx.config.bugs);
             let all = GroupRange::of(row.family.id, groups).ids();
             (Target::Family(row.family.id), ask_each(all, &ops, JobResult::Surveyed(survey)))
         });
@@ -523,8 +521,7 @@ impl Cleaner {
                 (_, JobResult::Measured(file)) => measured.push(file),
                 (Target::Family(id), JobResult::Surveyed(survey)) => {
                     leftovers.extend(survey.leftovers());
-                    let releases =
-                        self.surveys.finish(id, survey, cx.volumes.machine.level(), |id| families.contains_key(id));
+                    let releases = self.surveys.finish(id, survey, |id| families.contains_key(id));
                     swept.extend(releases.map(|releases| (id, releases)));
                 }
                 (

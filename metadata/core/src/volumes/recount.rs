@@ -22,7 +22,6 @@ use holdfast_types::{ChunkIndex, Generation, GroupId, InodeId, Sequence, Snapsho
 use holdfast_wire::blocks::RangeSet;
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Tracking};
 use holdfast_wire::family::branch;
-use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -73,7 +72,7 @@ pub(super) struct Recounter {
 impl Recounter {
     /// Starts what can be started, and commits what is done.
     pub(super) fn drive(&mut self, cx: &mut VolumesContext<'_>) {
-        if !cx.volumes.machine.level().has(Feature::BlockCounts) || cx.pending.is_busy(Work::Recounted) {
+        if cx.pending.is_busy(Work::Recounted) {
             return;
         }
         if self.in_flight.values().any(|question| cx.ticks >= question.sent + LOST_TICKS) {

@@ -4,13 +4,13 @@ use super::rows::rows;
 use crate::command::Recounted;
 use crate::error::Applied;
 use crate::ops::{Op, block_map};
+use crate::revisions::Revision;
 use crate::tables::blocks::{self as table, SearchRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{Key, number_at};
 use crate::txn::{Txn, decode};
 use holdfast_types::{InodeId, SessionId, Timestamp, VolumeId};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Response;
 
 /// Starts a search of some volumes.
@@ -36,7 +36,7 @@ pub(super) fn search(txn: &mut Txn<'_>, stamp: Timestamp, volume: VolumeId, limi
     let Some(SearchRow { after }) = txn.get(&table::search(volume))? else { return Ok(Response::Done) };
     let found = txn.prefix_after(Key::of(inode::INODE).number(volume.0).done(), inode::key(volume, after), limit)?;
     // A snapshot records only that some files were queued, so each file with a block map may be one of them.
-    let includes_mapped = txn.level()?.has(Feature::InheritedRecounts);
+    let includes_mapped = Revision::InheritedRecounts.holds_at(txn.level()?);
     for (key, value) in &found {
         let row: InodeRow = decode(key, value)?;
         if row.lost_from().is_some() {

@@ -11,6 +11,7 @@ use super::absences;
 use super::resumed::latest;
 use crate::error::{Applied, Fail};
 use crate::ops::{Op, in_the_way, lease_rows, writers};
+use crate::revisions::Revision;
 use crate::tables::absence::{self, AbsenceRow, ReplayRow, UncommittedRow};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode::{self, InodeRow};
@@ -19,7 +20,6 @@ use crate::tables::taking::{self, RecoveredRow};
 use holdfast_types::{InodeId, LogIndex, check};
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::lease::{Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{LogEnd, NamespaceError, Outcome};
 use holdfast_wire::open::Access;
 use holdfast_wire::replay::{Regain, Regained};
@@ -82,7 +82,7 @@ pub(super) fn regain(
     let regained = Regained { is_batch_applied: is_applied(regain.batch), held_volume: origin.had_volume };
     let Some(footprint) = footprint else {
         // A worker of an earlier release has taken over, and would write a log's appends to their old offsets.
-        if op.txn.level()?.has(Feature::Footprints) && has_turn(op, &regain.written)? {
+        if Revision::Footprints.holds_at(op.txn.level()?) && has_turn(op, &regain.written)? {
             return Err(stale.into());
         }
         return Ok(Outcome::Regained(regained));
@@ -129,7 +129,7 @@ fn grant(
         }
         if check!(
             "a replay restarts other hosts' reads",
-            log.is_none() && written.contains(&inode) && op.txn.level()?.has(Feature::TurnsBesideReaders)
+            log.is_none() && written.contains(&inode) && Revision::TurnsBesideReaders.holds_at(op.txn.level()?)
         ) {
             op.restart_others_reads(inode)?;
         }
@@ -178,7 +178,7 @@ fn is_guarded_elsewhere(op: &Op<'_, '_>, inode: InodeId) -> Applied<bool> {
 fn is_written_elsewhere(op: &Op<'_, '_>, inode: InodeId, row: &InodeRow) -> Applied<bool> {
     let mut sessions = row.bound_sessions();
     sessions.extend(op.leased_elsewhere(inode)?);
-    if !op.txn.level()?.has(Feature::Takings) {
+    if !Revision::Takings.holds_at(op.txn.level()?) {
         sessions.extend(writers(op.txn, op.volume, inode)?);
     }
     Ok(sessions.into_iter().any(|session| session != op.session))

@@ -10,6 +10,7 @@ use crate::compat::leases::any_release;
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Output};
 use crate::ops::Op;
+use crate::revisions::Revision;
 use crate::tables::answer::{self, AnswerRow, AnswersRow};
 use crate::tables::session::{self, EndedRow, Phase, SessionRow};
 use crate::txn::Txn;
@@ -18,7 +19,6 @@ use holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
 use holdfast_types::{InjectedBug, Sequence, SessionId, check};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 use holdfast_wire::open::Access;
@@ -176,7 +176,7 @@ fn is_spared(op: &Op<'_, '_>, mutation: &Mutation, outcome: &Outcome) -> Applied
         Mutation::Open { access: Access::Write, .. } | Mutation::Create { open: Some(Access::Write), .. }
     );
     match outcome.attributes().next() {
-        Some(file) if opens && op.txn.level()?.has(Feature::Takings) => {
+        Some(file) if opens && Revision::Takings.holds_at(op.txn.level()?) => {
             sparing::is_spared(op.txn, op.volume, file.inode, op.session, op.stamp)
         }
         Some(_) | None => Ok(false),

@@ -11,6 +11,7 @@ use crate::compat;
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
 use crate::ops::{self, Op, settle_bounds};
+use crate::revisions::Revision;
 use crate::tables::answer;
 use crate::tables::entry::COOKIE_FIRST;
 use crate::tables::inode::{self, InodeRow};
@@ -25,7 +26,6 @@ use holdfast_types::{Generation, InjectedBug, InodeId, SessionId, Timestamp, Vol
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::lease::{Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::FileKind;
 use holdfast_wire::resume::Resume;
@@ -253,7 +253,7 @@ pub(super) fn end_step(
     let Phase::Ending { reason } = row.phase else {
         return Err(Fail::Broken(format!("session {session} is being cleaned up, but is still live")));
     };
-    let keeps_holds = txn.level()?.has(Feature::Takings) && txn.get_raw(&absence::key(session))?.is_some();
+    let keeps_holds = Revision::Takings.holds_at(txn.level()?) && txn.get_raw(&absence::key(session))?.is_some();
     let keep_hold = |txn: &mut Txn<'_>, inode| match keeps_holds {
         true => sparing::keep_hold(txn, context.index, row.volume, inode),
         false => Ok(()),

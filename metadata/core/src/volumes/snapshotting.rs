@@ -30,7 +30,6 @@ use crate::tables::session::{Phase, SessionRow};
 use crate::tables::versions::{self, MemberRow};
 use holdfast_types::limits::SESSION_TTL;
 use holdfast_types::{InjectedBug, SessionId, VolumeId};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, Event, MetadataError, Response};
 use holdfast_wire::namespace::Outcome;
 use holdfast_wire::snapshot::{
@@ -451,12 +450,10 @@ impl Attempt {
         let first = awaited.first()?.0;
         let silent: Vec<SessionId> =
             awaited.iter().filter(|(id, row)| cx.is_session_silent(*id, row)).map(|(id, _)| *id).collect();
-        let is_available = cx.volumes.machine.level().has(Feature::SnapshotsPastSilence);
-        let may_fence = is_available && self.new.labels.contains_key(FENCE_SILENT_LABEL);
+        let may_fence = self.new.labels.contains_key(FENCE_SILENT_LABEL);
         // A host that dies during the attempt does not count as silent before the stage is over.
         let is_fading = |session: SessionId| cx.liveness.ticks_left(session, cx.ticks) < ticks(SESSION_TTL) / 2;
         Some(match silent.first() {
-            Some(session) if !is_available => hold_up(cx, *session, "does not respond", true),
             Some(session) if !may_fence => Next::Finish(Err(failed(format!(
                 "{} does not respond, and may have unflushed writes. To go without them, add --fence-silent; the mount \
                  can still resume. If it is dead, run `holdfast admin fence {}`",
@@ -475,7 +472,7 @@ impl Attempt {
             None if is_late && may_fence && awaited.iter().all(|(session, _)| is_fading(*session)) => {
                 self.start_over("its mounts keep falling silent".into())
             }
-            None => hold_up(cx, first, "did not flush in time, or runs release 0.1.0 and must be upgraded", is_late),
+            None => hold_up(cx, first, "did not flush in time", is_late),
         })
     }
 
@@ -558,10 +555,9 @@ fn no_volume(volume: VolumeId) -> MetadataError {
 
 /// Whether a session is silent and holds nothing writable.
 fn is_skippable(cx: &VolumesContext<'_>, session: SessionId) -> bool {
-    cx.volumes.machine.level().has(Feature::SnapshotsPastSilence)
-        && cx.volumes.machine.sessions().get(&session).is_some_and(|row| {
-            cx.is_session_silent(session, row) && cx.look(|txn| holds_writable(txn, session, row)) == Ok(false)
-        })
+    cx.volumes.machine.sessions().get(&session).is_some_and(|row| {
+        cx.is_session_silent(session, row) && cx.look(|txn| holds_writable(txn, session, row)) == Ok(false)
+    })
 }
 
 /// A mount in words.

@@ -10,11 +10,11 @@ use super::traces::{Trace, WHOLE_VOLUME};
 use super::{absences, generations};
 use crate::error::Applied;
 use crate::ops::find_inode;
+use crate::revisions::Revision;
 use crate::tables::absence::{self, UsesRow, WATCH_SECONDS, WatchRow};
 use crate::tables::kept;
 use crate::txn::Txn;
 use holdfast_types::{InodeId, LogIndex, SessionId, Timestamp, VolumeId, check};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::FileKind;
 use holdfast_wire::resume::Use;
@@ -56,7 +56,7 @@ pub(super) fn is_spared(
 ) -> Applied<bool> {
     let watch: Option<WatchRow> = txn.get(&absence::watch(volume))?;
     let Some(watch) = watch.filter(|watch| inode < watch.inode_next && now <= watch.until) else { return Ok(false) };
-    let is_held = if txn.level()?.has(Feature::Takings) {
+    let is_held = if Revision::Takings.holds_at(txn.level()?) {
         let is_held = |inode| may_be_held(txn, volume, inode, &watch);
         is_held(inode)? || (watch.written <= watch.newest && is_held(WHOLE_VOLUME)?)
     } else {

@@ -4,7 +4,7 @@
 //! each group, page by page:  Survey ──it has garbage──▶ Collect ──▶ Survey again
 //!                            List ──▶ the leftovers, which are committed with the result
 //! ```
-//! A survey lists the chunks only after the family has lost a member, and from feature level 3.
+//! A survey lists the chunks only after the family has lost a member.
 
 use crate::error::Applied;
 use crate::leftovers::{self, Leftover};
@@ -16,7 +16,6 @@ use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
 use holdfast_wire::family::{Held, Readers};
 use holdfast_wire::group::KeyRange;
 use holdfast_wire::inventory::Listing;
-use holdfast_wire::level::{Feature, Level};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -32,19 +31,17 @@ pub(super) struct Survey {
     held: Held,
     /// The groups whose present page has been collected.
     collected: BTreeSet<GroupId>,
-    /// The feature level when it began.
-    level: Level,
     /// With the end of each.
     leftovers: BTreeMap<(Content, Layer), u64>,
 }
 
 impl Survey {
     /// A new survey, and its first requests to each group.
-    pub(super) fn begin(row: &FamilyRow, level: Level, began: Instant, bugs: InjectedBugs) -> (Self, Vec<ChunkOp>) {
+    pub(super) fn begin(row: &FamilyRow, began: Instant, bugs: InjectedBugs) -> (Self, Vec<ChunkOp>) {
         let volume = row.family.id;
         let releases = row.family.releases();
         let range = KeyRange::volume(volume);
-        let sweeps = level.has(Feature::LeftoverPurges) && !bugs.has(InjectedBug::LeftoversKept);
+        let sweeps = !bugs.has(InjectedBug::LeftoversKept);
         let ops = if row.family.is_empty() {
             vec![ChunkOp::DeleteVolume { volume }]
         } else if sweeps && row.chunks_swept < releases {
@@ -53,7 +50,7 @@ impl Survey {
             vec![ChunkOp::Survey { range }]
         };
         let (held, collected, leftovers) = Default::default();
-        (Self { releases: Some(releases), began, held, collected, level, leftovers }, ops)
+        (Self { releases: Some(releases), began, held, collected, leftovers }, ops)
     }
 
     /// What it has found left over.
@@ -131,12 +128,11 @@ impl Surveys {
         &mut self,
         family: VolumeId,
         survey: Survey,
-        level: Level,
         exists: impl Fn(&VolumeId) -> bool,
     ) -> Option<u64> {
         self.wanted.retain(|other, since| exists(other) && (*other != family || *since > survey.began));
         self.results.insert(family, (survey.began, survey.held));
         self.results.retain(|other, _| exists(other));
-        survey.releases.filter(|_| survey.level == level)
+        survey.releases
     }
 }

@@ -10,6 +10,7 @@ use super::traces::{self, Trace, WHOLE_VOLUME};
 use crate::command::{Act, Taking};
 use crate::error::Applied;
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::absence::{self, UsesRow, WatchRow};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode::{self, InodeRow};
@@ -109,7 +110,7 @@ pub(super) fn before_mutation(
         _ => return Ok(()),
     };
     let is_watched = absences::is_watched(txn, volume)?;
-    if (row.lease.is_held() && !is_watched) || !txn.level()?.has(Feature::Takings) {
+    if (row.lease.is_held() && !is_watched) || !Revision::Takings.holds_at(txn.level()?) {
         return Ok(());
     }
     for commit in mutation.size_commits() {

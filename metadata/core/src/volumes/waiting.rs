@@ -37,10 +37,8 @@ use endings::Endings;
 use holdfast_types::limits::SESSION_TTL;
 use holdfast_types::{SessionId, VolumeId, check};
 use holdfast_wire::end_reason::{EndReason, Wanted};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::predecessor::Predecessor;
-use holdfast_wire::resume::Resume;
 use overtaken::Overtaken;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -181,18 +179,6 @@ impl Waiting {
         self.due.extend(self.newcomers.volume_of(session));
     }
 
-    /// Queues a session that asks to take the place of one that was ended for silence.
-    pub(super) fn resume(
-        &mut self,
-        cx: &mut VolumesContext<'_>,
-        waiter: Waiter,
-        session: SessionId,
-        resume: Box<Resume>,
-    ) {
-        self.newcomers.resume_request(cx, waiter, session, resume);
-        self.due.extend(self.newcomers.volume_of(session));
-    }
-
     /// Handles the outcome of a proposed attach or resume.
     pub(super) fn attach_proposed(&mut self, cx: &mut VolumesContext<'_>, session: SessionId, outcome: Outcome) {
         self.due.extend(self.newcomers.volume_of(session));
@@ -208,7 +194,6 @@ impl Waiting {
         predecessor: Predecessor,
     ) -> Result<(), MetadataError> {
         let again = |reason: &str| Err(MetadataError::Unavailable { reason: reason.into() });
-        cx.require_for_mount(Feature::Predecessors)?;
         if !cx.liveness.is_leading() {
             return Err(leader_is_new());
         }

@@ -2,7 +2,6 @@
 
 use super::sightings::Sightings;
 use super::{records, retirement, store};
-use crate::compat;
 use crate::config::Config;
 use crate::node::{Node, now};
 use holdfast_metadata_core::authority::{Custodian, Invitations, RetirementStep};
@@ -77,7 +76,7 @@ impl Keeper {
     }
 
     fn is_enabled(&self) -> bool {
-        compat::may_sign(*self.level.borrow())
+        *self.level.borrow() >= Level::LOWEST
     }
 
     fn bulletin(&self) -> Option<Bulletin> {
@@ -219,7 +218,11 @@ impl Keeper {
     }
 
     async fn import(&self, key: Secret) -> Result<(Answer, Option<Audit>), String> {
-        compat::require_signing(*self.level.borrow()).map_err(|error| error.to_string())?;
+        if !self.is_enabled() {
+            return Err(
+                "the cluster has not formed yet, or its upgrade is not finalized; see `holdfast admin status`".into()
+            );
+        }
         let roots = self.state.lock().roots.clone();
         Authority::open(self.cluster, roots.clone(), &key.0).map_err(|error| error.to_string())?;
         self.commit(|_| Ok(Custodian::first(&roots, key))).await?;

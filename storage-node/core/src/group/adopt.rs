@@ -5,8 +5,7 @@
 //! During reconciliation any member's copy is as good as the primary's, because every in-sync member holds all settled
 //! operations and nothing is being numbered. The chunk must be taken whole, or it could contain half of an operation.
 //!
-//! If every member fails to supply its whole copy, one is asked again, and the blocks that it lacks are taken as lost
-//! (feature level 3).
+//! If every member fails to supply its whole copy, one is asked again, and the blocks that it lacks are taken as lost.
 //!
 //! Reconciliation then restarts, because copies of the chunk may have been in flight, and a member that reported no
 //! difference must also get the new bytes. It is unknown which pending operations the adopted chunk contains, so their
@@ -27,7 +26,6 @@ use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, Instant, MemberId};
 use holdfast_wire::chunk::Refusal;
 use holdfast_wire::group::{Difference, FETCH_BLOCKS_MAX, GroupBody};
-use holdfast_wire::level::Feature;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Adoption state. One chunk is adopted at a time.
@@ -88,7 +86,7 @@ impl Adoptions {
         let accepts_loss = self.refused.contains(&(chunk, from));
         if accepts_loss {
             self.refused.retain(|(refused, _)| *refused != chunk);
-            if !ctx.has(Feature::LostBlocks) {
+            if !ctx.handles_lost_blocks() {
                 return false;
             }
             // Their silence may last, and another primary may do better.

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use holdfast_types::prng::mix;
 use holdfast_types::{ChunkKey, GroupId, InjectedBug, MemberId, OpCount, OpNumber, Sequence, SessionId};
 use holdfast_wire::group::{GroupBody, GroupMessage};
-use holdfast_wire::level::Feature;
 use holdfast_wire::map::View;
 use std::collections::BTreeMap;
 
@@ -170,7 +169,7 @@ impl Base {
     fn report_crowding(&self, ctx: &mut Ctx<'_>) {
         if self.view.primary == self.me {
             ctx.node_state.fairness.on_crowded(place_of(self.me));
-        } else if ctx.has(Feature::DiskUse) {
+        } else {
             self.send(ctx, self.view.primary, GroupBody::Crowded, Bytes::new());
         }
     }

@@ -8,7 +8,6 @@ use crate::local::{BadBlock, BlockSet, Change, ChunkSums, Composition, Run};
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::group::Difference;
-use holdfast_wire::level::{Feature, Level};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -48,13 +47,7 @@ impl Source {
     }
 
     /// The changes for the member, once all runs are read.
-    pub(crate) fn changes(
-        &self,
-        runs: &BTreeMap<u32, Read>,
-        theirs: &Difference,
-        lost: &[BadBlock],
-        level: Level,
-    ) -> Vec<Change> {
+    pub(crate) fn changes(&self, runs: &BTreeMap<u32, Read>, theirs: &Difference, lost: &[BadBlock]) -> Vec<Change> {
         let chunk = theirs.chunk;
         let run =
             |(offset, (_, read)): (&u32, &Read)| read.clone().map(|(bytes, sums)| Run { offset: *offset, sums, bytes });
@@ -81,7 +74,7 @@ impl Source {
             Self::Chunk(ours) => (patch(ours, runs, lost, theirs), &ours.reserved, is_present(theirs)),
         };
         // A difference does not show the member's reservation.
-        if !reserved.is_empty() || (keeps_theirs && level.has(Feature::ReservedBlocks)) {
+        if !reserved.is_empty() || keeps_theirs {
             changes.push(Change::Reserve { chunk, blocks: reserved.clone() });
         }
         changes
@@ -167,7 +160,7 @@ mod tests {
         Difference { chunk: KeyRange::ALL.first, length, sums: sums.to_vec(), contenders: Vec::new() }
     }
 
-    fn sent_at(level: Level, ours: ChunkSums, theirs: &Difference) -> Vec<String> {
+    fn sent(ours: ChunkSums, theirs: &Difference) -> Vec<String> {
         let source = Source::Chunk(ours);
         let read =
             |(offset, length): (u32, u32)| (offset, (length, Some((vec![7; length as usize].into(), Vec::new()))));
@@ -181,16 +174,12 @@ mod tests {
             Change::DeleteChunk { .. } => "delete".into(),
             other => panic!("{other:?}"),
         };
-        source.changes(&runs, theirs, &[], level).into_iter().map(describe).collect()
-    }
-
-    fn sent(ours: ChunkSums, theirs: &Difference) -> Vec<String> {
-        sent_at(Level::V1, ours, theirs)
+        source.changes(&runs, theirs, &[]).into_iter().map(describe).collect()
     }
 
     #[test]
     fn only_differing_blocks_are_copied() {
-        assert_eq!(sent(ours(12_288, &[1, 2, 3]), &theirs(12_288, &[1, 9, 3])), ["write 4096+4096"]);
+        assert_eq!(sent(ours(12_288, &[1, 2, 3]), &theirs(12_288, &[1, 9, 3])), ["write 4096+4096", "reserve []"]);
         assert_eq!(sent(ours(12_288, &[1, 2, 3]), &theirs(0, &[])), ["write 0+12288"]);
         assert_eq!(sent(ours(0, &[]), &theirs(5, &[1])), ["delete"]);
         assert!(sent(ours(0, &[]), &theirs(0, &[])).is_empty());
@@ -198,11 +187,11 @@ mod tests {
 
     #[test]
     fn the_member_gets_the_same_length() {
-        assert_eq!(sent(ours(6000, &[1, 2]), &theirs(5000, &[1, 2])), ["copy 0 of 6000"]);
-        assert_eq!(sent(ours(5000, &[1, 2]), &theirs(6000, &[1, 2])), ["cut 5000"]);
+        assert_eq!(sent(ours(6000, &[1, 2]), &theirs(5000, &[1, 2])), ["copy 0 of 6000", "reserve []"]);
+        assert_eq!(sent(ours(5000, &[1, 2]), &theirs(6000, &[1, 2])), ["cut 5000", "reserve []"]);
         assert_eq!(
             sent(ours(5000, &[1, 2]), &theirs(6000, &[1, 3])),
-            ["copy 904 of 5000"],
+            ["copy 904 of 5000", "reserve []"],
             "a split block is replaced"
         );
     }
@@ -212,11 +201,14 @@ mod tests {
         assert_eq!(crc32(&[0; 4096]), ZERO_SUM);
         let sparse = || ours(16_384, &[1, HOLE, HOLE, ZERO_SUM]);
         assert_eq!(sent(sparse(), &theirs(0, &[])), ["write 0+4096", "write 12288+4096"]);
-        assert_eq!(sent(sparse(), &theirs(16_384, &[1, ZERO_SUM, 5, ZERO_SUM])), ["write 8192+8192", "zero 4096+8192"]);
+        assert_eq!(
+            sent(sparse(), &theirs(16_384, &[1, ZERO_SUM, 5, ZERO_SUM])),
+            ["write 8192+8192", "zero 4096+8192", "reserve []"]
+        );
         assert_eq!(sent(ours(12_288, &[1, HOLE, HOLE]), &theirs(0, &[])), ["copy 4096 of 12288"]);
         assert_eq!(
             sent(ours(8192, &[HOLE, 1]), &theirs(8192, &[])),
-            ["write 0+8192", "zero 0+4096"],
+            ["write 0+8192", "zero 0+4096", "reserve []"],
             "unknown checksums"
         );
     }
@@ -224,12 +216,11 @@ mod tests {
     #[test]
     fn the_reservation_follows_the_content() {
         let reserved = |ours| ChunkSums { reserved: (0..9).collect(), ..ours };
-        let sent = |ours, theirs| sent_at(Level::V2, ours, &theirs);
-        assert_eq!(sent(reserved(ours(0, &[ZERO_SUM])), theirs(0, &[])), ["reserve [0..9]"]);
-        assert_eq!(sent(reserved(ours(5, &[1])), theirs(9000, &[1, 2, 3])), ["cut 5", "reserve [0..9]"]);
-        assert_eq!(sent(ours(5, &[1]), theirs(5, &[1])), ["reserve []"]);
-        assert_eq!(sent(ours(5, &[1]), theirs(0, &[])), ["write 0+5"]);
-        assert_eq!(sent(ours(0, &[]), theirs(0, &[ZERO_SUM])), ["delete"]);
+        assert_eq!(sent(reserved(ours(0, &[ZERO_SUM])), &theirs(0, &[])), ["reserve [0..9]"]);
+        assert_eq!(sent(reserved(ours(5, &[1])), &theirs(9000, &[1, 2, 3])), ["cut 5", "reserve [0..9]"]);
+        assert_eq!(sent(ours(5, &[1]), &theirs(5, &[1])), ["reserve []"]);
+        assert_eq!(sent(ours(5, &[1]), &theirs(0, &[])), ["write 0+5"]);
+        assert_eq!(sent(ours(0, &[]), &theirs(0, &[ZERO_SUM])), ["delete"]);
     }
 
     #[test]
@@ -239,11 +230,11 @@ mod tests {
         let plain = || ours(8292, &[1, 2, 3]);
         let long = theirs(9000, &[9, 2, 3]);
         let shown = Difference { contenders: vec![contender], ..long.clone() };
-        assert_eq!(sent(plain(), &long), ["cut 8292", "write 0+4096"]);
+        assert_eq!(sent(plain(), &long), ["cut 8292", "write 0+4096", "reserve []"]);
         for (ours, theirs) in [(contended(plain()), &long), (plain(), &shown), (contended(plain()), &shown)] {
-            assert_eq!(sent(ours, theirs), ["copy 4096 of 8292"]);
+            assert_eq!(sent(ours, theirs), ["copy 4096 of 8292", "reserve []"]);
         }
         assert_eq!(sent(ours(0, &[]), &shown), ["delete"]);
-        assert_eq!(sent(contended(ours(0, &[])), &long), ["copy 0 of 0"]);
+        assert_eq!(sent(contended(ours(0, &[])), &long), ["copy 0 of 0", "reserve []"]);
     }
 }

@@ -4,8 +4,7 @@
 //!   group has its full number of in-sync replicas. A disk that takes part in a newer view has that view's map, so an
 //!   old map never removes data that counts.
 //! * The primary first takes the blocks that the group has lost (`salvage.rs`), and does not release a replica with
-//!   blocks that were given up (`inspection.rs`). Where it may not know that rule, only a disk that has handed the group
-//!   over discards its replica before the upgrade is finalized.
+//!   blocks that were given up (`inspection.rs`).
 //! * It pauses while the primary's node is down, because the group may have no other copy.
 //! * Deletions are tagged [`Tag::Old`]. If the disk becomes a member again, it compares and reports nothing until they
 //!   have finished.
@@ -16,7 +15,6 @@ use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOp, LocalOut
 use crate::node_state::Ctx;
 use crate::slice::Slices;
 use holdfast_types::{DiskId, GroupId};
-use holdfast_wire::level::Feature;
 
 /// Chunks that a node removes per tick: a few hundred per second.
 const CHUNKS_AT_ONCE: usize = 32;
@@ -34,15 +32,13 @@ impl Group {
     fn may_discard(&self, ctx: &Ctx<'_>) -> bool {
         let place = (self.base.me.node, self.base.me.disk);
         let is_up = ctx.map.nodes.get(&self.base.view.primary.node).is_none_or(|primary| primary.alive);
-        let may_be_last = !self.has_handed_over && ctx.map.may_hide_loss(self.base.group);
-        matches!(self.role, Role::Outside) && ctx.map.may_discard(self.base.group, place) && is_up && !may_be_last
+        matches!(self.role, Role::Outside) && ctx.map.may_discard(self.base.group, place) && is_up
     }
 
-    /// Whether the primary should learn of a replica that must stay. A primary of release 0.4.0 would release it, even
-    /// in a degraded group.
+    /// Whether the primary should learn of a replica that must stay.
     fn is_worth_showing(&self, ctx: &Ctx<'_>) -> bool {
         let place = (self.base.me.node, self.base.me.disk);
-        let has_left = ctx.has(Feature::TakingBack) && !ctx.map.homes_of(self.base.group).contains(&place);
+        let has_left = !ctx.map.homes_of(self.base.group).contains(&place);
         has_left || ctx.map.may_discard(self.base.group, place)
     }
 

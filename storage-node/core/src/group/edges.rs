@@ -12,7 +12,6 @@ use crate::node_state::Ctx;
 use holdfast_types::ChunkKey;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::chunk::Refusal;
-use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -134,7 +133,7 @@ impl Edges {
             (Err(LocalError::BadBlock), Some((chunk, ..))) => chunk,
             _ => return,
         };
-        let may_cut = matches!(change, Change::Cut { .. }) && ctx.has(Feature::LostBlocks);
+        let may_cut = matches!(change, Change::Cut { .. }) && ctx.handles_lost_blocks();
         *self = match lost.0.get(&version).filter(|loss| loss.blocks.contains(block)) {
             // The hint came from a longer version.
             Some(loss) if split_blocks(change, loss.length).all(|split| split != block) => Self::SoundThrough(block),

@@ -17,7 +17,7 @@ use crate::offers::{Marked, offers};
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, Instant, MemberId, OpNumber};
-use holdfast_wire::group::{Difference, GroupBody, GroupChange, INSPECTION};
+use holdfast_wire::group::{Difference, GroupBody, INSPECTION};
 use holdfast_wire::loss::IntactVersion;
 use std::collections::BTreeMap;
 
@@ -157,15 +157,6 @@ fn has_given_up_blocks(ctx: &Ctx<'_>, ours: &[VersionBlocks], theirs: &[IntactVe
         let blocks = &version.given_up.iter().map(|(block, _)| *block).collect();
         !offers(readers.as_deref(), Marked { layer: version.chunk.born, layers: &layers, blocks }, theirs).is_empty()
     })
-}
-
-/// Whether a change may put marks over the last copy, on a disk that no primary has inspected. A primary of release 0.4.0
-/// sends such copies. The member ignores them, so its resync waits for the upgrade.
-pub(crate) fn is_overdue(base: &Base, ctx: &Ctx<'_>, change: &GroupChange) -> bool {
-    let (GroupChange::Copy { runs, .. } | GroupChange::Replace { runs, .. }) = change else { return false };
-    base.view.syncing.contains(&base.me)
-        && ctx.map.may_hide_loss(base.group)
-        && runs.iter().any(|run| run.length == 0 && run.sums == [GIVEN_UP_SUM])
 }
 
 /// The inspected disk's side: looks up the versions of the chunk that the primary has asked about.

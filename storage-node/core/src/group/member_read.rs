@@ -19,7 +19,6 @@ use crate::span::Span;
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, MapVersion, MemberId, OpNumber, SessionId, check};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
-use holdfast_wire::level::Feature;
 use holdfast_wire::quorum;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -89,8 +88,7 @@ impl MemberReads {
     }
 
     fn may_serve(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
-        ctx.has(Feature::MemberReads)
-            && quorum::members_serve_reads(ctx.map.min_in_sync_of(base.group))
+        quorum::members_serve_reads(ctx.map.min_in_sync_of(base.group))
             && !check!("a syncing member serves no read", !base.view.in_sync.contains(&base.me))
             // Only the primary knows whether a view that takes no writes may answer reads yet.
             && base.view.in_sync.len() >= ctx.map.min_in_sync_of(base.group)

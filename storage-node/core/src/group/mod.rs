@@ -88,10 +88,6 @@ pub(crate) struct Group {
     discarded: bool,
     /// In `Role::Outside`: whether the primary still needs the local replica.
     release: Release,
-    /// In `Role::Outside`: this disk has left a view in which the next primary was in sync, and has no data from before it.
-    has_handed_over: bool,
-    /// This disk has had data since before its resync, and no primary has inspected it.
-    is_uninspected: bool,
     halt: Option<Halt>,
 }
 
@@ -113,8 +109,6 @@ impl Group {
             known: Vec::new(),
             discarded: false,
             release: Release::default(),
-            has_handed_over: false,
-            is_uninspected: last != OpNumber::default(),
             halt: None,
         }
     }
@@ -134,11 +128,6 @@ impl Group {
         self.checks.clear();
         self.discarded = false;
         self.release = Release::default();
-        if before.has(primary_before) {
-            let has_nothing_else = before.in_sync.contains(&primary_before) || !self.is_uninspected;
-            self.has_handed_over = has_nothing_else && before.in_sync.contains(&view.primary);
-        }
-        self.is_uninspected |= before.in_sync.contains(&primary_before);
         let is_unmarked = ctx.map.is_unmarked(self.base.group);
         ctx.node_state.kept.doubt(self.base.group, |member| is_unmarked || view.in_sync.contains(member));
         ctx.node_state.discarding.remove(&self.replica());
@@ -277,13 +266,7 @@ impl Group {
                 return;
             }
             (Role::Outside | Role::Member(_), GroupBody::Compare { stream: INSPECTION, id, range, .. }) => {
-                self.is_uninspected = false;
                 return inspection::look_up(&mut self.base, ctx, id, range);
-            }
-            (Role::Member(_), GroupBody::Operation { ref change, .. })
-                if self.is_uninspected && inspection::is_overdue(&self.base, ctx, change) =>
-            {
-                return;
             }
             (Role::Outside | Role::Member(_) | Role::Primary(_), GroupBody::Fetch { id, chunk, blocks }) => {
                 return verification::fetch(&mut self.base, ctx, from, id, chunk, blocks);

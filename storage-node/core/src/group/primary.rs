@@ -30,7 +30,6 @@ use crate::pace::CopyTicket;
 use bytes::Bytes;
 use holdfast_types::{Instant, MemberId, OpCount, SessionId, VolumeId, check};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
-use holdfast_wire::level::Feature;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// State of a group's primary.
@@ -418,7 +417,7 @@ impl Primary {
     /// Steps down if another primary may be able to read a chunk. If none can, or the view cannot spare this one, the
     /// chunk is copied without its damaged blocks.
     fn cannot_copy(&mut self, base: &Base, ctx: &Ctx<'_>, verified: &Verified) {
-        let knows_lost_blocks = ctx.has(Feature::LostBlocks);
+        let knows_lost_blocks = ctx.handles_lost_blocks();
         let cannot_be_spared = base.view.in_sync.len() <= ctx.min_in_sync(base.group);
         if knows_lost_blocks && (verified.is_lost || (cannot_be_spared && verified.silent.is_empty())) {
             self.repairs.copy_as_lost(verified);

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use holdfast_types::limits::{NODE_SUSPECT_AFTER, NODE_TTL};
 use holdfast_types::{Instant, MemberId};
 use holdfast_wire::group::GroupBody;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,9 +44,6 @@ impl Probes {
     }
 
     fn report(&self, base: &Base, ctx: &mut Ctx<'_>) {
-        if !ctx.has(Feature::UnresponsiveReports) {
-            return;
-        }
         for member in base.view.in_sync.iter().copied() {
             // After that, the leader's own timeout has passed.
             let is_known = self.is_unanswered(member, ctx.now, NODE_TTL);

@@ -118,9 +118,6 @@ impl RequestQueue {
             return Err(Refusal::StaleSequence);
         }
         let mut change = change::from_client(&request.op, payload)?;
-        if matches!(change, Change::Allocate { .. }) && !ctx.has(Feature::ReservedBlocks) {
-            change = Change::Mark;
-        }
         if self.joins(pipeline, ctx, id, origin, &change) {
             return Ok(None);
         }
@@ -368,7 +365,7 @@ impl RequestQueue {
             };
             match self.plan(pipeline, base, ctx, at) {
                 Ok(Some(mut step)) => {
-                    note_cut(base, ctx, &mut step);
+                    note_cut(base, &mut step);
                     let ops = self.take_step(pipeline, ctx, at, step, &pass);
                     self.number(pipeline, repairs, base, ctx, ops, pass);
                 }

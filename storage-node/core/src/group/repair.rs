@@ -456,11 +456,8 @@ impl Repairs {
         let dropped = ctx.config.bugs.has(InjectedBug::RepairDropped) && base.view.in_sync.contains(&member);
         let is_older = ctx.config.bugs.has(InjectedBug::OlderVersionsSkipped)
             && repair.lengths.range(chunk..=KeyRange::versions(chunk).last).count() > 1;
-        let mut copies = if dropped || is_older {
-            Vec::new()
-        } else {
-            source.changes(runs, &copying.theirs, &copying.lost, ctx.map.level())
-        };
+        let mut copies =
+            if dropped || is_older { Vec::new() } else { source.changes(runs, &copying.theirs, &copying.lost) };
         let deletes = |change: &Change| matches!(change, Change::DeleteChunk { .. });
         if ctx.config.bugs.has(InjectedBug::DeletedKept) {
             copies.retain(|change| !deletes(change));

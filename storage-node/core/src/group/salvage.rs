@@ -14,7 +14,6 @@ use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, Instant, MemberId};
 use holdfast_wire::group::GroupBody;
-use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
 
 /// The former member's side, in one epoch.
@@ -29,7 +28,7 @@ pub(crate) enum Release {
 impl Release {
     /// Whether the replica may be discarded. Asks the primary if not.
     pub(crate) fn is_granted(&mut self, base: &Base, ctx: &mut Ctx<'_>) -> bool {
-        if !ctx.has(Feature::Salvage) || base.view.is_dormant() {
+        if !ctx.handles_lost_blocks() || base.view.is_dormant() {
             return true;
         }
         match *self {

@@ -19,7 +19,6 @@ use holdfast_types::ChunkKey;
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::chunk::Refusal;
-use holdfast_wire::level::Feature;
 use holdfast_wire::loss::Marks;
 
 const BLOCK: u32 = BLOCK_BYTES as u32;
@@ -109,11 +108,10 @@ fn fill(marked: &VersionBlocks, chunk: ChunkKey, offset: u32, mut bytes: Vec<u8>
 }
 
 /// Has a cut within a block recorded, in case that is given up.
-pub(crate) fn note_cut(base: &Base, ctx: &Ctx<'_>, step: &mut Step) {
+pub(crate) fn note_cut(base: &Base, step: &mut Step) {
     if let Some(Change::Cut { chunk, length }) = step.last
         && !length.is_multiple_of(BLOCK)
         && base.has_marks
-        && ctx.has(Feature::TakingBack)
     {
         step.leading.push(Change::MarkLost { chunk, marks: Marks::cut(length) });
     }

@@ -459,9 +459,6 @@ fn a_session_that_ignores_its_volumes_limit_meets_the_rate_cap() {
     use holdfast_wire::rates::{Rates, Resource};
 
     let mut core = serving(Limits::default());
-    let at_level_3 = ClusterMap { version: MapVersion(10), feature_level: 3, ..map(1) };
-    let effects = step(&mut core, Input::Map(MapUpdate::Full(at_level_3.into())));
-    finish(&mut core, effects);
     let mut id = 0;
     let mut is_refused = |core: &mut StorageCore, session, seconds| {
         id += 1;

@@ -11,7 +11,6 @@ use holdfast_types::{
 };
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::group::GroupBody;
-use holdfast_wire::level::Level;
 use holdfast_wire::map::{AddedGroups, GroupSet, SessionGrant, View};
 
 const G: GroupId = GroupId(0);
@@ -133,7 +132,6 @@ fn a_vacant_group_with_fewer_homes_than_a_majority_removes_a_volumes_chunks_but_
         let set = SetId(2);
         let homes = (1..=homes).map(|node| (NodeId(node), member(node).disk)).collect();
         let groups = GroupSet { views: vec![view(2, &[1], &[])], homes: vec![homes] };
-        rig.map.feature_level = Level::V2.0;
         rig.map.added = Some(AddedGroups { formed: 1, sets: [(set, groups)].into() });
         let (volume, group) = (GroupRange { set, groups: 1 }.volume(CHUNK.volume, 1), set.group(0));
         rig.map.sessions.insert(SESSION, SessionGrant { volume, read_only: false });
@@ -180,7 +178,6 @@ fn a_deleted_volume_loses_one_page_of_chunks_for_each_request() {
 #[test]
 fn the_replica_of_a_dormant_group_is_discarded_without_a_primary() {
     let mut rig = Rig::new(view(2, &[1], &[]));
-    rig.map.feature_level = Level::V3.0;
     rig.sync();
     rig.fill();
     rig.enter(View::dormant(rig.map.views[0].epoch.next()));
@@ -236,9 +233,10 @@ fn move_to(rig: &mut Rig, epoch: u64, disk: DiskId, is_in_sync: bool) {
     rig.enter(view);
 }
 
-/// Lets some ticks pass, and returns the disks that were told to delete a chunk.
+/// Lets some ticks pass, in which node 2 releases the first disk. Returns the disks that were told to delete a chunk.
 fn deleting_disks(rig: &mut Rig) -> Vec<DiskId> {
     for _ in 0..3 {
+        rig.hear(2, GroupBody::Released);
         rig.tick(50);
         rig.finish(|command| !matches!(command, LocalCommand::Apply(_)));
     }
@@ -282,7 +280,6 @@ fn a_group_that_returns_to_its_first_disk_waits_for_the_deletions_there() {
 #[test]
 fn a_primary_lists_its_damage_before_another_disk_of_its_node_discards_the_group() {
     let mut rig = Rig::new(view(2, &[2, 3, 1], &[]));
-    rig.map.feature_level = Level::V3.0;
     rig.fill();
     let mut moved = view(3, &[2, 3], &[]);
     moved.primary = MemberId { disk: SECOND_DISK, ..member(1) };

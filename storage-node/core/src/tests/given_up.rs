@@ -12,24 +12,23 @@ use crate::node::StorageCore;
 use crate::offers;
 use bytes::Bytes;
 use holdfast_types::checksum::piece_sums;
-use holdfast_types::{ChunkIndex, Generation, LogIndex, NodeId, SessionId, SetId, ShardId, VolumeId};
+use holdfast_types::{ChunkIndex, Generation, NodeId, SessionId, ShardId, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::credential::{Caller, MapAccess};
 use holdfast_wire::family::Family;
-use holdfast_wire::group::{CopyRun, Difference, GroupBody, GroupChange, INSPECTION, KeyRange, Origin};
-use holdfast_wire::level::Level;
+use holdfast_wire::group::{Difference, GroupBody, INSPECTION, KeyRange};
 use holdfast_wire::map::{MapUpdate, NodeRecord, View};
 
 const LENGTH: usize = 2 * BLOCK + 10;
 
 /// A node that has just started with [`CHUNK`], in a group of `replicas` whose homes are the members of its view.
-fn started(view: View, replicas: u32, level: Level, marks: &[u32]) -> Rig {
+fn started(view: View, replicas: u32, marks: &[u32]) -> Rig {
     let mut rig = Rig::mapless(Default::default());
     rig.store.groups.entry(G).or_default().chunks.insert(CHUNK, vec![7; LENGTH]);
     rig.store.marks.extend((!marks.is_empty()).then(|| ((G, CHUNK), marks.iter().copied().collect())));
     let stored = rig.store.states().into_iter().map(|state| (DISK, state)).collect();
     rig.core = StorageCore::new(rig.core.config.clone(), stored, at(rig.now_ms));
-    (rig.map.feature_level, rig.map.replicas, rig.map.min_in_sync) = (level.0, replicas, replicas / 2 + 1);
+    (rig.map.replicas, rig.map.min_in_sync) = (replicas, replicas / 2 + 1);
     rig.map.homes = vec![view.members().map(|member| (member.node, member.disk)).collect()];
     rig.enter(view);
     pass(&mut rig, 50);
@@ -38,7 +37,7 @@ fn started(view: View, replicas: u32, level: Level, marks: &[u32]) -> Rig {
 
 /// The only in-sync member of a group that has given up blocks 1 and 2.
 fn primary(replicas: u32, syncing: &[u64]) -> Rig {
-    started(view(2, &[1], syncing), replicas, Level::V5, &[1, 2])
+    started(view(2, &[1], syncing), replicas, &[1, 2])
 }
 
 fn pass(rig: &mut Rig, ms: u64) {
@@ -142,7 +141,7 @@ fn a_former_member_of_a_degraded_group_is_reported_and_never_released() {
 
 #[test]
 fn an_inspected_disk_reports_neither_holes_nor_marks_as_blocks() {
-    let mut rig = started(view(2, &[2], &[]), 1, Level::V5, &[0]);
+    let mut rig = started(view(2, &[2], &[]), 1, &[0]);
     rig.store.groups.entry(G).or_default().chunks.entry(CHUNK).or_default()[BLOCK..2 * BLOCK].fill(0);
     let range = KeyRange::versions(CHUNK);
     rig.hear(2, GroupBody::Compare { stream: INSPECTION, id: 0, range, chunks: Vec::new() });
@@ -199,47 +198,13 @@ fn discards(rig: &mut Rig) -> bool {
 }
 
 #[test]
-fn before_the_finalization_a_release_counts_only_where_no_loss_is_possible() {
-    let cases =
-        [(Level::V3, false, false), (Level::V4, false, true), (Level::V4, true, false), (Level::V5, true, true)];
-    for (level, has_given_up, is_discarded) in cases {
-        let mut rig = started(view(2, &[2], &[]), 1, level, &[]);
-        rig.map.breaks.given_up.extend(has_given_up.then_some((SetId::DEFAULT, LogIndex(1))));
-        rig.publish();
-        assert_eq!(discards(&mut rig), is_discarded, "{level:?} {has_given_up}");
-    }
-    let mut rig = started(view(2, &[2, 1], &[]), 1, Level::V3, &[]);
-    rig.map.homes = vec![vec![(NodeId(2), DISK)]];
-    rig.enter(view(3, &[2], &[]));
-    assert!(discards(&mut rig), "it has handed the group over");
-}
-
-#[test]
 fn a_discard_pauses_while_the_primary_is_down() {
-    let mut rig = started(view(2, &[2], &[]), 1, Level::V5, &[]);
+    let mut rig = started(view(2, &[2], &[]), 1, &[]);
     for alive in [false, true] {
         let record = NodeRecord { id: NodeId(2), address: String::new(), labels: Vec::new(), disks: Vec::new(), alive };
         rig.map.nodes.insert(record.id, record);
         rig.publish();
         assert_eq!(discards(&mut rig), alive);
-    }
-}
-
-#[test]
-fn a_returning_member_takes_no_marks_from_an_old_primary_that_has_not_inspected_it() {
-    for is_inspected in [false, true] {
-        let mut rig = started(view(2, &[2, 1], &[]), 2, Level::V4, &[]);
-        rig.map.breaks.given_up.insert(SetId::DEFAULT, LogIndex(1));
-        rig.enter(view(3, &[2], &[1]));
-        if is_inspected {
-            let range = KeyRange::versions(CHUNK);
-            rig.hear(2, GroupBody::Compare { stream: INSPECTION, id: 0, range, chunks: Vec::new() });
-        }
-        let runs = vec![CopyRun { offset: 0, length: 0, sums: vec![GIVEN_UP_SUM] }];
-        let change = GroupChange::Copy { chunk: CHUNK, length: BLOCK as u32, runs, contenders: Vec::new() };
-        let (number, origin) = (Default::default(), Origin::MEMBERS);
-        rig.hear(2, GroupBody::Operation { stream: 1, position: 1, number, origin, change });
-        assert_eq!(rig.changes(), usize::from(is_inspected));
     }
 }
 
@@ -257,7 +222,7 @@ fn a_block_is_not_taken_from_a_disk_that_has_missed_an_append_to_it() {
 #[test]
 fn a_lone_member_takes_the_deletions_of_a_comparison_also_in_a_volume_with_snapshots() {
     for (is_unmarked, has_snapshot) in [(true, false), (true, true), (false, true)] {
-        let mut rig = started(view(2, &[1], &[2]), 2, Level::V5, &[]);
+        let mut rig = started(view(2, &[1], &[2]), 2, &[]);
         let (volume, inode) = (CHUNK.volume, CHUNK.inode);
         let mut family = Family::of(volume);
         family.seal(volume, VolumeId(volume.0 + 1)).unwrap();

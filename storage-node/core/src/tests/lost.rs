@@ -8,15 +8,13 @@ use holdfast_types::checksum::piece_sums;
 use holdfast_types::{InjectedBugs, Sequence};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::group::FETCH_BLOCKS_MAX;
-use holdfast_wire::level::Level;
 
 const LOST: u32 = BLOCK as u32;
 const REFUSED: ChunkAnswer = ChunkAnswer::Refused(Refusal::BadBlock);
 
 /// A group of two loses one member, and the second block rots on the other. Returns the world and the absent node.
-fn rotten(seed: u64, level: Level) -> (World, usize) {
+fn rotten(seed: u64) -> (World, usize) {
     let mut world = faultless(seed, 3, 2, InjectedBugs::default());
-    world.authority.map.feature_level = level.0;
     written(&mut world, 0, 0, 20_000);
     world.run(1_000);
     let node = primary(&world);
@@ -30,7 +28,7 @@ fn rotten(seed: u64, level: Level) -> (World, usize) {
 
 /// As [`rotten`], once the third node has replaced the absent one.
 fn lost(seed: u64) -> (World, usize) {
-    let (mut world, absent) = rotten(seed, Level::V3);
+    let (mut world, absent) = rotten(seed);
     world.until("the group is whole", 60_000, |w| in_sync(w) == 2);
     world.run(1_000);
     (world, absent)
@@ -110,18 +108,9 @@ fn a_replaced_member_returns_a_lost_block_before_it_discards_its_replica() {
 }
 
 #[test]
-fn no_lost_block_is_sent_below_level_3() {
-    let (mut world, _) = rotten(4, Level::V2);
-    world.run(60_000);
-    assert_eq!((in_sync(&world), damaged(&world)), (1, 1));
-    assert!(!world.authority.map.views[0].syncing.is_empty(), "a resync has begun");
-}
-
-#[test]
 fn a_returning_disk_is_asked_for_more_blocks_than_one_fetch_holds() {
     const BLOCKS: u32 = FETCH_BLOCKS_MAX as u32 + 2;
     let mut world = faultless(5, 3, 2, InjectedBugs::default());
-    world.authority.map.feature_level = Level::V3.0;
     written(&mut world, 0, 0, BLOCKS * LOST);
     world.run(1_000);
     let node = primary(&world);

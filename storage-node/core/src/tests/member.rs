@@ -142,6 +142,7 @@ fn a_replica_is_kept_while_any_incarnation_is_listed_or_if_the_disk_becomes_a_ho
     for (nodes, deleted) in [(&[1, 2, 3, 4][..], 0), (&[2, 3, 4][..], 1)] {
         rig.map.homes = homes(&[2, 3, 4]);
         rig.publish();
+        rig.hear(PRIMARY, GroupBody::Released);
         rig.tick(50);
         assert_eq!(rig.pending.len(), 1, "it lists the chunks");
         rig.map.homes = homes(nodes);

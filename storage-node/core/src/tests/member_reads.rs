@@ -7,7 +7,6 @@ use holdfast_types::checksum::piece_sums;
 use holdfast_types::{ChunkKey, Epoch, GroupRange, OpCount, OpNumber, SetId, Term};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::group::{GroupBody, GroupChange, GroupMessage};
-use holdfast_wire::level::Level;
 use holdfast_wire::map::{AddedGroups, GroupSet, SessionGrant};
 
 const PRIMARY: u64 = 2;
@@ -22,10 +21,9 @@ fn settle(rig: &mut Rig, count: u64) {
     rig.deliver(GroupMessage { settled: number(count), ..message }, b"");
 }
 
-/// A member at a feature level, whose primary has finished reconciling.
-fn reconciled(level: Level, in_sync: &[u64], syncing: &[u64]) -> Rig {
+/// A member whose primary has finished reconciling.
+fn reconciled(in_sync: &[u64], syncing: &[u64]) -> Rig {
     let mut rig = Rig::new(view(2, in_sync, syncing));
-    rig.map.feature_level = level.0;
     rig.publish();
     rig.fill();
     settle(&mut rig, 0);
@@ -33,7 +31,7 @@ fn reconciled(level: Level, in_sync: &[u64], syncing: &[u64]) -> Rig {
 }
 
 fn in_sync() -> Rig {
-    reconciled(Level::V2, &[PRIMARY, 1, 3], &[])
+    reconciled(&[PRIMARY, 1, 3], &[])
 }
 
 /// The message with the stream's first operation.
@@ -62,7 +60,7 @@ fn is_served(rig: &Rig, id: u64) -> Option<bool> {
 
 #[test]
 fn a_read_waits_for_every_other_member_to_confirm_a_round_that_began_after_it() {
-    let mut rig = reconciled(Level::V2, &[PRIMARY, 1], &[3]);
+    let mut rig = reconciled(&[PRIMARY, 1], &[3]);
     let first = read(&mut rig, false);
     let second = read(&mut rig, false);
     for (node, served) in [(PRIMARY, [None, None]), (3, [Some(true), None]), (3, [Some(true), None])] {
@@ -91,8 +89,7 @@ fn a_member_that_may_lack_acknowledged_writes_refuses() {
     reconciling.hear(PRIMARY, GroupBody::Query { stream: STREAM + 1 });
     old_map.deliver(GroupMessage { map: old_map.map.version.next(), ..write(&old_map, 9) }, BYTE);
     for (what, mut rig) in [
-        ("level 1", reconciled(Level::V1, &[PRIMARY, 1, 3], &[])),
-        ("syncing", reconciled(Level::V2, &[PRIMARY, 3], &[1])),
+        ("syncing", reconciled(&[PRIMARY, 3], &[1])),
         ("next view", next_view),
         ("reconciling", reconciling),
         ("old map", old_map),
@@ -208,7 +205,7 @@ fn a_cancellation_drops_only_its_own_read() {
 #[test]
 fn a_member_of_a_group_with_one_replica_serves_no_read() {
     for (min_in_sync, served) in [(2, true), (1, false)] {
-        let mut rig = reconciled(Level::V2, &[PRIMARY, 1], &[]);
+        let mut rig = reconciled(&[PRIMARY, 1], &[]);
         rig.map.min_in_sync = min_in_sync;
         rig.publish();
         let id = read(&mut rig, true);

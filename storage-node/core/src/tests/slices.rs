@@ -232,18 +232,14 @@ fn a_map_is_acknowledged_only_when_every_slice_has_passed_its_fences() {
 #[test]
 fn a_node_names_the_volumes_whose_fences_keep_it_from_acknowledging() {
     let open = |node: &Node| combine::open_fences(node.cores.iter().map(StorageCore::open_fences));
-    let ended = |version, feature_level| {
-        full(ClusterMap { sessions: Default::default(), feature_level, ..one_member(version) })
-    };
+    let ended = |version| full(ClusterMap { sessions: Default::default(), ..one_member(version) });
     let at = |version| Some(OpenFences { map: MapVersion(version), volumes: [VOLUME].into() });
     let mut node = Node::serving();
     node.write();
-    node.submit(ended(2, 2));
-    assert_eq!(open(&node), None, "below level 3");
-    node.submit(ended(3, 3));
-    node.step(0, ended(4, 3));
+    node.submit(ended(3));
+    node.step(0, ended(4));
     assert_eq!((node.acknowledged, open(&node)), (MapVersion(1), at(3)), "the other slices lag");
-    node.submit(ended(4, 3));
+    node.submit(ended(4));
     assert_eq!(open(&node), at(4));
     node.sync();
     assert_eq!((node.acknowledged, open(&node)), (MapVersion(4), None));

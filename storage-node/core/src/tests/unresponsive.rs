@@ -6,12 +6,10 @@ use holdfast_types::checksum::piece_sums;
 use holdfast_types::{ChunkKey, Epoch, OpCount, OpNumber};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
 use holdfast_wire::group::{GroupBody, GroupChange};
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Request;
 
 /// Runs for `ms`, in which the nodes in `live` answer probes and nothing else. Returns the nodes that were reported.
-fn reported(rig: &mut Rig, level: Level, live: &[u64], ms: u64) -> Vec<u64> {
-    rig.map.feature_level = level.0;
+fn reported(rig: &mut Rig, live: &[u64], ms: u64) -> Vec<u64> {
     rig.publish();
     for _ in 0..ms / 50 {
         rig.tick(50);
@@ -45,17 +43,16 @@ fn member_with_a_write() -> Rig {
 
 #[test]
 fn a_primary_reports_a_frozen_member_but_not_one_with_a_slow_disk() {
-    assert_eq!(reported(&mut primary_with_a_write(), Level::V3, &[3], 700), []);
-    assert_eq!(reported(&mut primary_with_a_write(), Level::V3, &[3], 800), [2]);
-    assert_eq!(reported(&mut primary_with_a_write(), Level::V3, &[2, 3], 1_900), []);
-    assert_eq!(reported(&mut primary_with_a_write(), Level::V2, &[3], 1_900), [], "the leader may not know the report");
+    assert_eq!(reported(&mut primary_with_a_write(), &[3], 700), []);
+    assert_eq!(reported(&mut primary_with_a_write(), &[3], 800), [2]);
+    assert_eq!(reported(&mut primary_with_a_write(), &[2, 3], 1_900), []);
 }
 
 #[test]
 fn a_member_reports_a_frozen_primary_but_not_a_slow_or_idle_one() {
-    assert_eq!(reported(&mut member_with_a_write(), Level::V3, &[], 800), [2]);
-    assert_eq!(reported(&mut member_with_a_write(), Level::V3, &[2], 1_900), []);
-    assert_eq!(reported(&mut idle_member(), Level::V3, &[], 1_900), []);
+    assert_eq!(reported(&mut member_with_a_write(), &[], 800), [2]);
+    assert_eq!(reported(&mut member_with_a_write(), &[2], 1_900), []);
+    assert_eq!(reported(&mut idle_member(), &[], 1_900), []);
 }
 
 fn idle_member() -> Rig {
@@ -68,7 +65,7 @@ fn idle_member() -> Rig {
 
 fn prompted_member() -> Rig {
     let mut rig = idle_member();
-    assert_eq!(reported(&mut rig, Level::V3, &[], 500), []);
+    assert_eq!(reported(&mut rig, &[], 500), []);
     let ChunkKey { volume, inode, generation, index: from, .. } = CHUNK;
     rig.ask(ChunkRequest { op: ChunkOp::Highest { volume, inode, generation, from }, ..rig.writing(1) });
     rig
@@ -76,9 +73,9 @@ fn prompted_member() -> Rig {
 
 #[test]
 fn a_prompted_member_reports_an_idle_primary_only_after_its_own_probes() {
-    assert_eq!(reported(&mut prompted_member(), Level::V3, &[], 550), []);
-    assert_eq!(reported(&mut prompted_member(), Level::V3, &[], 650), [2]);
+    assert_eq!(reported(&mut prompted_member(), &[], 550), []);
+    assert_eq!(reported(&mut prompted_member(), &[], 650), [2]);
     let mut answered = prompted_member();
-    assert_eq!(reported(&mut answered, Level::V3, &[2], 100), []);
-    assert_eq!(reported(&mut answered, Level::V3, &[], 1_900), [], "one answer ends the probing");
+    assert_eq!(reported(&mut answered, &[2], 100), []);
+    assert_eq!(reported(&mut answered, &[], 1_900), [], "one answer ends the probing");
 }

@@ -15,7 +15,6 @@ use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord, StoragePlace};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::health::{CLUSTER, Finding, Health, State};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::shards::NewServer;
 use std::time::Duration;
@@ -198,10 +197,10 @@ async fn mend_storage(hands: &mut Hands, finding: &Finding) {
 }
 
 impl Sim {
-    /// Whether giving up now loses data that gets no mark: the upgrade is not finalized, or a group may restart from an
-    /// outdated copy, whose old bytes look like any others.
+    /// Whether giving up now loses data that gets no mark: a group may restart from an outdated copy,
+    /// whose old bytes look like any others.
     fn would_lose_unmarked(&self) -> bool {
-        let Some(map) = self.leaders_map().filter(|map| map.level().has(Feature::GivenUpBlocks)) else { return true };
+        let Some(map) = self.leaders_map() else { return true };
         let process_of = |node: NodeId| self.nodes[node.0 as usize - 1].process.as_ref();
         let mut stopped = map.groups().filter(|(_, view)| {
             !view.is_dormant()

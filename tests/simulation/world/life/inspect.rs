@@ -11,10 +11,9 @@ use holdfast_store::{Batch, MemoryTable, Table};
 use holdfast_types::{InodeId, LogIndex, MapVersion, NodeId, ShardId, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, TableCheck};
 use holdfast_wire::authority::AuthorityRequest;
-use holdfast_wire::compat::OLD_FSCK;
 use holdfast_wire::group::KeyRange;
 use holdfast_wire::map::MapUpdate;
-use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::permission::Roles;
 use holdfast_wire::reach::PathReport;
 
@@ -70,11 +69,7 @@ pub(super) async fn fsck(hands: &mut Hands) -> Result<(), String> {
     let shard = inodes.first().map_or(ShardId::VOLUMES, |(volume, _)| volume.shard());
     let inodes: Vec<_> = inodes.into_iter().filter(|(volume, _)| volume.shard() == shard).collect();
     for request in [Request::InspectInodes { inodes: inodes.clone() }, Request::InspectVersions { inodes }] {
-        match hands.ask(shard, request.clone()).await {
-            Err(MetadataError::Invalid { reason })
-                if reason == OLD_FSCK && matches!(request, Request::InspectInodes { .. }) => {}
-            other => _ = other.map_err(unexpected)?,
-        }
+        hands.ask(shard, request).await.map_err(unexpected)?;
     }
     Ok(())
 }

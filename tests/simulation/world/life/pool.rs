@@ -212,16 +212,9 @@ async fn use_credential(hands: &mut Hands) -> Result<(), String> {
     for publication in [Some(granted), None] {
         hands.command(Request::PublishVolume { volume, node: name.clone(), publication, if_label: None }).await?;
     }
-    // Below feature level 3, a late duplicate of the creation makes a new credential of that name.
-    let attempts = if hands.with(|sim| sim.is_finalized()).await { u64::MAX } else { 100 };
-    loop {
-        hands.command(Request::RevokeCredential { name: name.clone() }).await?;
-        let released = Request::AwaitRevocation { name: name.clone() };
-        let shard = hands.album().main_shard;
-        if let Some(answer) = hands.try_ask(shard, released, attempts).await {
-            return answer.map(drop).map_err(unexpected);
-        }
-    }
+    hands.command(Request::RevokeCredential { name: name.clone() }).await?;
+    let shard = hands.album().main_shard;
+    hands.ask(shard, Request::AwaitRevocation { name }).await.map(drop).map_err(unexpected)
 }
 
 impl Sim {

@@ -84,12 +84,11 @@ pub(super) async fn prepare_spare(hands: &mut Hands, lost: NodeId, attempts: u64
 }
 
 impl Sim {
-    /// Configures the nodes of the second pool. Below feature level 3, they may have to serve the default pool.
-    pub(crate) fn configure_pools(&mut self, upgrades: bool) {
+    /// Configures the nodes of the second pool.
+    pub(crate) fn configure_pools(&mut self) {
         self.operator().album.borrow_mut().has_pools = true;
         for at in HDD {
             self.hosts.pools.now.insert(at, Some("hdd"));
-            self.hosts.pools.earlier.extend(upgrades.then(|| (at, [None].into())));
         }
     }
 

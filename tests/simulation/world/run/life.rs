@@ -62,12 +62,12 @@ pub(super) fn run_shaped(seed: u64, bug: Option<InjectedBug>, keep: usize, shape
     let setup = if shape.has_shards { with_shards(seed, setup) } else { setup };
     judged(Sim::new(seed, setup, keep), |sim| {
         if upgrades {
-            sim.plan_upgrade(Build::RELEASE_0_2);
+            sim.plan_upgrade(Build::RELEASE_0_5);
         }
         sim.keep_spares_off();
         sim.hire_operator();
         if shape.has_pools {
-            sim.configure_pools(upgrades);
+            sim.configure_pools();
         }
         if shape.has_shards {
             sim.begin_shards()?;

@@ -12,7 +12,6 @@ use holdfast_journal::memory::Loss;
 use holdfast_sim::Actor;
 use holdfast_types::InodeId;
 use holdfast_wire::changes::{Action, Cursor, Interest, Name, Target};
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NewNode, RenameMode};
 use std::time::Duration;
 
@@ -72,7 +71,7 @@ impl History {
 
     fn ask(&self, sim: &mut Sim) {
         let interest = Some(Interest::of(vec![InodeId::ROOT]));
-        sim.client_input(SUBSCRIBER, Input::AwaitChanges { after: self.cursor, interest, needs: Feature::ChangeFeeds });
+        sim.client_input(SUBSCRIBER, Input::AwaitChanges { after: self.cursor, interest, needs: None });
     }
 
     fn save(&mut self, sim: &mut Sim, number: u64) -> Result<(), String> {

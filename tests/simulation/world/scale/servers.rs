@@ -10,7 +10,6 @@ use holdfast_types::{ClusterId, Instant, NodeId, ServerId, ShardId, Timestamp};
 use holdfast_wire::build::Build;
 use holdfast_wire::codec;
 use holdfast_wire::history::Trust;
-use holdfast_wire::level::Level;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{Answer, Envelope, Response};
 use std::collections::BTreeMap;
@@ -96,11 +95,7 @@ impl Servers {
             Asker::Node(at, _) => Caller::Storage(NodeId(at as u64 + 1)),
             Asker::Mount(..) => Caller::Client,
         };
-        self.step(
-            network,
-            at,
-            Input::Request { request: self.requests, from, speaks: Level::NEWEST, envelope, deadline },
-        );
+        self.step(network, at, Input::Request { request: self.requests, from, envelope, deadline });
     }
 
     pub(super) fn step(&mut self, network: &mut Network, at: usize, input: Input) {

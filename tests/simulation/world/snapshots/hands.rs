@@ -19,7 +19,6 @@ use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::shards::next_server;
 use holdfast_types::{FileName, InodeId, ShardId, VolumeId};
 use holdfast_wire::chunk::ChunkRequest;
-use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Attributes, FileKind, NewNode, XattrMode};
 use holdfast_wire::snapshot::{NewGroup, NewSnapshot, SnapshotRequest};
@@ -203,7 +202,6 @@ impl Hands {
                 });
                 Ok(Some(members.collect()))
             }
-            Err(MetadataError::Invalid { reason }) if is_below_groups(&reason) => Ok(None),
             Err(MetadataError::SnapshotFailed { .. }) => {
                 self.album().counts.failed += 1;
                 Ok(None)
@@ -516,10 +514,4 @@ fn unlink(image: &mut Image, inode: InodeId) -> Call {
     image.node(inode).facts.look.links -= 1;
     image.0.retain(|_, node| node.facts.look.links > 0);
     Call::Unlink { parent, name }
-}
-
-/// Whether this is the refusal of a cluster whose upgrade is not finalized.
-fn is_below_groups(reason: &str) -> bool {
-    (1..Level::NEWEST.0)
-        .any(|level| Level(level).require(Feature::GroupSnapshots).is_err_and(|low| low.to_string() == reason))
 }

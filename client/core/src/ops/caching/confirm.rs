@@ -7,7 +7,6 @@ use crate::file::{Backlog, Basis, Files};
 use crate::ops::state::requester::Requester;
 use holdfast_types::{Epoch, GroupId, InjectedBug, LogIndex, Term};
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
 
 /// A fetch is about to be sent in a view. Returns the term of the lease under which a member may answer it alone.
 pub(in crate::ops) fn on_fetch(
@@ -22,11 +21,7 @@ pub(in crate::ops) fn on_fetch(
     {
         let trusts_any = cx.config.bugs.has(InjectedBug::OldConfirmationTrusted);
         is_confirmed = files.confirmations.covers(if trusts_any { LogIndex(0) } else { settled_at }, group, epoch);
-        if !is_confirmed
-            && cx.metadata.cluster.has(Feature::LeasedQueries)
-            && !cx.metadata.cluster.is_fetching()
-            && files.confirmations.take_map_turn(cx.now())
-        {
+        if !is_confirmed && !cx.metadata.cluster.is_fetching() && files.confirmations.take_map_turn(cx.now()) {
             // The next reads go to other groups.
             cx.fetch_map();
         }
@@ -66,7 +61,7 @@ pub(in crate::ops) fn on_map(cx: &mut Requester<'_>, files: &mut Files, seen: Lo
     if seen == LogIndex(0) {
         // The session was not attached yet.
         ahead_of_reads(cx, files);
-    } else if cx.metadata.cluster.has(Feature::LeasedQueries) {
+    } else {
         files.confirmations.on_map(seen);
     }
 }
@@ -74,7 +69,7 @@ pub(in crate::ops) fn on_map(cx: &mut Requester<'_>, files: &mut Files, seen: Lo
 /// Confirms the map for a session's first reads, once it is attached and has a map.
 pub(in crate::ops) fn ahead_of_reads(cx: &mut Requester<'_>, files: &Files) {
     let is_attached = cx.metadata.seen_index() > LogIndex(0);
-    if is_attached && !files.confirmations.has_map() && cx.metadata.cluster.has(Feature::LeasedQueries) {
+    if is_attached && !files.confirmations.has_map() && cx.metadata.cluster.has_map() {
         cx.fetch_map();
     }
 }

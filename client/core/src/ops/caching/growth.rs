@@ -17,7 +17,6 @@ use crate::sink::{Sink, Timer};
 use holdfast_types::InodeId;
 use holdfast_types::limits::LEASE_RENEWAL;
 use holdfast_wire::lease::{Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 
@@ -26,7 +25,7 @@ pub(in crate::ops) fn watch(cx: &mut Requester<'_>, files: &Files, growth: &mut 
     let is_possible = cx.config.expires_kernel_cache
         && cx.session.is_attached()
         && !cx.is_recovering()
-        && cx.metadata.cluster.has(Feature::GrowthAnnouncements);
+        && cx.metadata.cluster.has_map();
     let has_files = files.is_opening_any() || files.iter().next().is_some();
     let is_needed = has_files && !cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS);
     if is_possible && let Some(seen) = growth.begin_request(is_needed) {

@@ -19,7 +19,6 @@ use crate::ops::state::purpose::SessionPurpose;
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, check};
 use holdfast_wire::lease::{BATCH_MAX, Leased, Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Query;
 use std::collections::BTreeSet;
@@ -72,7 +71,7 @@ fn may_suspend(cx: &Context, files: &Files, inode: InodeId) -> bool {
     let is_written = |file: &File| file.open.has_writers() || !file.data.dirty().is_empty() || file.data.is_flushing();
     cx.config.expires_kernel_cache
         && cx.session.is_live()
-        && cx.metadata.cluster.has(Feature::Revalidation)
+        && cx.metadata.cluster.has_map()
         && cx.leases.get(inode).is_none()
         && !files.get(inode).is_some_and(is_written)
 }

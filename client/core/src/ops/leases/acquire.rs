@@ -23,7 +23,7 @@ const LISTINGS_MAX: usize = 64;
 /// Whether the mount can get write leases on inodes, and has a use for them.
 pub(super) fn is_possible(cx: &Requester<'_>) -> bool {
     let is_live = cx.session.is_live() && !cx.config.read_only && !cx.is_recovering();
-    is_live && !cx.leases.covers(Scope::Volume, Rights::WRITE) && cx.metadata.cluster.has(Feature::WriteLeases)
+    is_live && !cx.leases.covers(Scope::Volume, Rights::WRITE) && cx.metadata.cluster.has_map()
 }
 
 /// A call on an inode waits for the service, which a write lease would have spared it.
@@ -95,7 +95,6 @@ fn needs_of<'a>(cx: &mut Requester<'_>, files: &Files, call: &'a Call) -> Option
     if call.holds_name_in().is_some_and(|parent| async_ops::is_contested(cx, parent)) {
         return None;
     }
-    let has_links_and_xattrs = cx.metadata.cluster.has(Feature::AsyncLinksAndXattrs);
     let directory = |inode: &InodeId| Need { inode: *inode, entry: None, only: Some(FileKind::Directory) };
     // For a file that is being written, the open has decided. But an exclusive create asks for no lease, and programs go on
     // to set the new file's mode, owner and times.
@@ -119,7 +118,6 @@ fn needs_of<'a>(cx: &mut Requester<'_>, files: &Files, call: &'a Call) -> Option
             by_name(to_parent, to_name).into_iter().chain(others).collect()
         }
         Call::SetAttributes { inode, set } if set.size.is_none() => vec![by_number(inode, None)?],
-        _ if !has_links_and_xattrs => return None,
         Call::Link { inode, parent, .. } => vec![by_number(inode, Some(FileKind::File))?, directory(parent)],
         Call::SetAcl { inode, .. } => vec![by_number(inode, None)?],
         Call::SetXattr { inode, name, .. } | Call::RemoveXattr { inode, name } if is_ordinary_xattr(name) => {

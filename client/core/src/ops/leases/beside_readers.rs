@@ -19,7 +19,6 @@ use crate::sink::{Timer, WaitFor};
 use bytes::Bytes;
 use holdfast_types::{InodeId, Instant, LogIndex};
 use holdfast_wire::lease::{Grant, Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 use holdfast_wire::open::{OPEN_XATTR, OpenRule};
 use std::time::Duration;
@@ -40,7 +39,6 @@ pub(in crate::ops) fn writeback_delay(cx: &Requester<'_>, inode: InodeId) -> Dur
 pub(in crate::ops) fn on_write_through(cx: &mut Requester<'_>, file: &mut File) {
     let inode = file.inode();
     let is_possible = acquire::is_possible(cx)
-        && cx.metadata.cluster.has(Feature::TurnsBesideReaders)
         && !hand_overs::are_required(cx.config, &cx.metadata.cluster)
         && cx.leases.would_gain(inode);
     if is_possible && file.streak.on_write(cx.config.writes_before_turn) {

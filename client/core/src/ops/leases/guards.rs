@@ -19,12 +19,11 @@ use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InodeId, check};
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 
-/// Whether another host could use the volume, and the service knows guards.
+/// Whether another host could use the volume, and the first map has arrived.
 pub(super) fn are_available(config: &Config, cluster: &Cluster) -> bool {
-    !config.client.exclusive && cluster.has(Feature::Guards)
+    !config.client.exclusive && cluster.has_map()
 }
 
 /// Starts `Call::Execute`.

@@ -23,7 +23,6 @@ use crate::ops::state::purpose::SessionPurpose;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InjectedBug, InodeId, LogIndex, check};
 use holdfast_wire::lease::{BATCH_MAX, Grant, Leased, Release, Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, Request, Response};
 use holdfast_wire::namespace::{FileKind, Mutation, Outcome};
 use std::collections::BTreeSet;
@@ -227,7 +226,7 @@ pub(in crate::ops) fn drain_all(cx: &mut Context, data: &mut FileData, sharing: 
 
 /// Reports the uses of the volume lease, which is about to end. Returns whether that is done.
 fn report_uses(cx: &mut Context) -> bool {
-    let is_needed = cx.leases.covers(Scope::Volume, Rights::TRACK_OPENS) && cx.metadata.cluster.has(Feature::Resume);
+    let is_needed = cx.leases.covers(Scope::Volume, Rights::TRACK_OPENS) && cx.metadata.cluster.has_map();
     let event = cx.metadata.adapter.event_seen();
     if !is_needed || cx.leases.are_uses_reported(event) {
         return true;
@@ -303,7 +302,7 @@ fn release(cx: &mut Context, files: &mut Files, scopes: &[Scope]) {
         releases.push(Release { scope, rights: lease.rights, seq: lease.seq, open });
     }
     cx.sink.expire_with_entries(expired);
-    for (request, releases) in compat::release_requests(releases, cx.metadata.cluster.level()) {
+    for (request, releases) in compat::release_requests(releases) {
         cx.requester().session_request(request, SessionPurpose::Release(releases));
     }
 }

@@ -15,7 +15,6 @@ use crate::ops::state::requester::Requester;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InodeId, check};
 use holdfast_wire::guard::Intent;
-use holdfast_wire::level::Feature;
 use holdfast_wire::lock::Lock;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome, Query};
@@ -108,10 +107,7 @@ pub(in crate::ops) fn on_answer(
             locks.wait_remotely(call, query);
         }
         // Another host uses the file as shared memory.
-        Next::Reply(Err(ClientError::Namespace(NamespaceError::Busy)))
-            if cx.metadata.cluster.has(Feature::Guards)
-                && let Caller::Call(id) = call.caller =>
-        {
+        Next::Reply(Err(ClientError::Namespace(NamespaceError::Busy))) if let Caller::Call(id) = call.caller => {
             open_wait::begin(cx, id, call.call(), call.inode, Intent::Lock);
         }
         Next::Reply(reply) => cx.sink.complete(call.caller, reply),

@@ -18,7 +18,6 @@ use crate::ops::state::requester::Requester;
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::{FileName, InjectedBug, InodeId, LogIndex, check};
 use holdfast_wire::lease::{Grant, Reservation, Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome, Query};
 
@@ -129,7 +128,6 @@ fn data_files(files: &Files, call: &Call) -> impl Iterator<Item = InodeId> + use
 
 fn begin_request(cx: &mut Requester<'_>, inode: InodeId) -> bool {
     acquire::is_possible(cx)
-        && cx.metadata.cluster.has(Feature::Turns)
         && cx.leases.get(inode).is_none()
         && cx.leases.would_gain(inode)
         && !cx.demand.is_pending(inode)
@@ -142,7 +140,7 @@ pub(in crate::ops) fn with_reservation(cx: &mut Requester<'_>, mutation: Mutatio
     let end = Reservation { generation, bound, least };
     if begin_request(cx, inode) {
         Mutation::TakeTurn { inode, end: Some(end) }
-    } else if cx.metadata.cluster.has(Feature::Takings) {
+    } else if cx.metadata.cluster.has_map() {
         Mutation::ReserveAppend { inode, end }
     } else {
         mutation

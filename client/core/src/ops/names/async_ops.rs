@@ -105,7 +105,7 @@ fn predict(cx: &mut Requester<'_>, files: &Files, change: &mut AsyncOp) -> Optio
         }
         mutation if mutation.is_link_or_xattr() => {
             let is_possible =
-                change.is_possible(cx.metadata.cluster.level()) && is_at_rest(mutation.altered_inode()?, true);
+                cx.metadata.cluster.has_map() && change.is_possible() && is_at_rest(mutation.altered_inode()?, true);
             let outcome = predictor.link_or_xattr(mutation).filter(|_| is_possible)?;
             if adds_row(mutation) {
                 // The leader grants numbers only while its disks have space.
@@ -164,9 +164,7 @@ fn enter(
         file.on_async_set(attributes);
     }
     match &change.mutation {
-        Mutation::Create { node: NewNode::File, open: Some(Access::Write), .. }
-            if stage::is_enabled(&cx.metadata.cluster) =>
-        {
+        Mutation::Create { node: NewNode::File, open: Some(Access::Write), .. } if cx.metadata.cluster.has_map() => {
             staging.on_emptied(change.inode, number, now, cx.config.writeback_delay);
         }
         Mutation::SetAttributes { inode, set } if set.size.is_some() => {

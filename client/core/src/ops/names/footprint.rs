@@ -92,10 +92,9 @@ pub(in crate::ops) fn state(cx: &Context, left: &Left<'_>) -> Statement {
         ..Footprint::default()
     };
     let mut tails = BTreeMap::new();
-    // A new worker may lack the map, but a strict mount has begun at that level.
+    // A new worker may lack the map.
     let is_strict = cx.config.strict_fence;
-    if !is_strict && !cx.metadata.cluster.has(Feature::Takings) {
-        // That service would take the mount's word for which files are shared.
+    if !is_strict && !cx.metadata.cluster.has_map() {
         return Statement { footprint, tails };
     }
     footprint.extensions.set(&ResumeRule { is_strict, mutated_at: cx.notes.mutated_at() });
@@ -227,7 +226,7 @@ pub(in crate::ops) fn doubt_of_append(
     };
     let is_left_out = match statement.tails.get(&inode) {
         Some(tail) => offset >= tail.end,
-        None if left.is_unordered || !cx.metadata.cluster.has(Feature::Footprints) => false,
+        None if left.is_unordered || !cx.metadata.cluster.has_map() => false,
         None => left.files.get(inode).is_some_and(is_uncommitted),
     };
     if !is_left_out {

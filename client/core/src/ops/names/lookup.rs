@@ -13,7 +13,6 @@ use crate::sink::WaitFor;
 use holdfast_types::InodeId;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::lease::{Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Attributes, DirectoryEntry, FileKind, NamespaceError, Outcome, Query, VolumeUsage};
 use holdfast_wire::open::XATTR_PREFIX;
 
@@ -131,7 +130,7 @@ fn from_cache(cx: &mut Requester<'_>, query: &Query) -> Option<Result<Outcome, C
 /// Whether cached attributes may be shown.
 fn is_current(cx: &Requester<'_>, shown: &Attributes) -> bool {
     // No recall announces a file's first recount.
-    let is_recounted = shown.awaits_recount() && cx.metadata.cluster.has(Feature::BlockCounts);
+    let is_recounted = shown.awaits_recount() && cx.metadata.cluster.has_map();
     !is_changing(&cx.leases, &cx.changes, shown.inode) && !is_recounted
 }
 

@@ -1,7 +1,6 @@
 //! Calls that wait until another host's open of a file is no longer in their way.
 
 use crate::call::{Call, CallId};
-use crate::compat;
 use crate::effect::Notice;
 use crate::error::ClientError;
 use crate::ops::state::purpose::Purpose;
@@ -10,6 +9,7 @@ use crate::sink::{OpenWait, Sink};
 use holdfast_types::InodeId;
 use holdfast_wire::guard::Intent;
 use holdfast_wire::level::Feature;
+use holdfast_wire::namespace::Query;
 use holdfast_wire::namespace::{Mutation, NamespaceError};
 use holdfast_wire::open::Access;
 
@@ -29,7 +29,7 @@ pub(in crate::ops) fn begin(cx: &mut Requester<'_>, id: CallId, call: Call, inod
     }
     let since = cx.sink.calls.open_wait(id).map_or(cx.now(), |wait| wait.since);
     let waited_ms = u32::try_from(cx.now().since(since).as_millis()).unwrap_or(u32::MAX);
-    let query = compat::await_access(inode, intent, waited_ms, cx.metadata.cluster.level());
+    let query = Query::AwaitAccess { inode, intent, waited_ms };
     let request = cx.query(query, Purpose::AwaitOpen(id, Box::new(call)));
     cx.sink.calls.set_open_wait(id, OpenWait { inode, since, request });
 }

@@ -10,11 +10,9 @@ use crate::ops::caching::cache;
 use crate::ops::state::context::{FileData, PendingWrites};
 use crate::ops::state::purpose::Purpose;
 use crate::ops::state::requester::Requester;
-use crate::sink::WaitFor;
 use holdfast_types::{FileName, InodeId, Instant, LogIndex, check};
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
-use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query, RenameMode};
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome, Query, RenameMode};
 
 /// A file that replaces another must be durable before the rename commits, and so must one that a crash could leave empty.
 pub(in crate::ops) fn rename(
@@ -24,14 +22,7 @@ pub(in crate::ops) fn rename(
     id: CallId,
     call: Call,
 ) {
-    let Call::Rename { from_parent: parent, from_name: name, mode, .. } = &call else { return };
-    // An older server could not decode a whiteout, and a mutation is never given up.
-    if matches!(mode, RenameMode::Whiteout { .. }) && !cx.metadata.cluster.has(Feature::Whiteouts) {
-        return match cx.metadata.cluster.has_map() {
-            false => cx.sink.calls.park(WaitFor::Map, id, call),
-            true => cx.sink.fail(id, NamespaceError::Invalid),
-        };
-    }
+    let Call::Rename { from_parent: parent, from_name: name, .. } = &call else { return };
     let source = leased_entry(&cx.leases, cx.names, cx.sink.now(), *parent, name);
     if source == Found::Unknown && (writes.losses.dropped.has_files() || data.files.iter().any(is_unsafe)) {
         // After a recovery, or on a shared volume, a dirty file's name may not be cached.
@@ -168,7 +159,7 @@ pub(in crate::ops) fn on_target(
         *open = target;
     }
     let mutation = match found {
-        Some(found) if cx.metadata.cluster.has(Feature::ConditionalRemovals) => unless_moved(mutation, found),
+        Some(found) if cx.metadata.cluster.has_map() => unless_moved(mutation, found),
         _ => mutation,
     };
     // The writes of a file need not be stored for its own removal. During a turn, other hosts have it open.

@@ -25,18 +25,13 @@ use holdfast_types::{ChunkIndex, ChunkKey, Generation, InodeId, LogIndex, check}
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, STAGED_BYTES_MAX};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Mutation, Outcome};
-
-pub(in crate::ops) fn is_enabled(cluster: &Cluster) -> bool {
-    cluster.has(Feature::StagedContent)
-}
 
 /// Whether a file's truncation to zero may be an asynchronous operation, which waits for the new content.
 pub(in crate::ops) fn may_defer_truncation(cluster: &Cluster, log: &AsyncLog, files: &Files, inode: InodeId) -> bool {
     // A sync in the log covers the writes that the truncation drops, but would not wait for the truncation.
     let is_free = !log.changes(inode) && !log.has_syncs();
-    is_enabled(cluster) && is_free && files.get(inode).is_some_and(File::may_defer_truncation)
+    cluster.has_map() && is_free && files.get(inode).is_some_and(File::may_defer_truncation)
 }
 
 /// A file is being closed. Returns whether its create or truncation will commit all that was written to it.

@@ -32,7 +32,6 @@ use crate::sink::{Calls, Sink, Timer, WaitFor};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::lease::{Grant, Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::lock::{HeldLock, Lock, LockSpace};
 use holdfast_wire::metadata::{Answer, Request, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
@@ -120,14 +119,8 @@ pub(in crate::ops) fn advance(cx: &mut Context, data: &mut FileData, staging: &S
             session::attach(cx);
         }
     }
-    // Only the map tells whether the servers know write leases. Those of release 0.1.0 refuse a request that they
-    // cannot decode in the same way as when they stop, so it would be retried for ever.
     if cx.session.is_attached() && cx.metadata.cluster.has_map() && cx.recovery.begin_listing() {
-        if cx.metadata.cluster.has(Feature::WriteLeases) {
-            cx.requester().session_request(Request::Query(Query::ListLeases), SessionPurpose::ListLeases);
-        } else {
-            cx.recovery.on_leases(Vec::new());
-        }
+        cx.requester().session_request(Request::Query(Query::ListLeases), SessionPurpose::ListLeases);
     }
     if cx.recovery.may_finish() && cx.session.is_attached() {
         let unheld = restore(cx, data, sharing);

@@ -19,7 +19,6 @@ use crate::sink::Sink;
 use bytes::Bytes;
 use holdfast_types::{InodeId, Timestamp, check};
 use holdfast_wire::async_ops::{AsyncOp, STAGED_BYTES_MAX};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Mutation;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,10 +34,7 @@ pub(super) fn collect(
     let written_files = || written.iter().filter_map(|inode| files.get(*inode)).filter(|file| !file.is_gone());
     let lacks_bytes = written_files().any(|file| !file.is_replayable() || copied::would_be_lost(file, &cx.sink.calls));
     // The kernel's write-back cache has changes that the mount has never seen.
-    if cx.metadata.cluster.lacks(Feature::Replay)
-        || check!("no replay without all bytes", lacks_bytes)
-        || cx.config.kernel_write_back
-    {
+    if check!("no replay without all bytes", lacks_bytes) || cx.config.kernel_write_back {
         return None;
     }
     let written: BTreeSet<InodeId> = written_files().map(File::inode).collect();

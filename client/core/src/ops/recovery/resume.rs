@@ -37,7 +37,6 @@ use crate::sink::{Doubt, Sink, WaitFor};
 use holdfast_types::{InjectedBug, InodeId, LogIndex, Sequence, check};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lease::{Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, Request, Response};
 use holdfast_wire::namespace::{Attributes, Mutation, Outcome};
 use holdfast_wire::open::Access;
@@ -50,7 +49,7 @@ pub(super) fn is_possible(cx: &Context, reason: &EndReason) -> bool {
     let is_final = matches!(reason, EndReason::Fenced | EndReason::Superseded(_) | EndReason::Denied(_))
         || cx.config.browse.is_some()
         || cx.recovery.was_leaving();
-    cx.resume.is_some() || (is_mounted && !is_final && !cx.metadata.cluster.lacks(Feature::Resume))
+    cx.resume.is_some() || (is_mounted && !is_final)
 }
 
 pub(super) fn begin(mount: &mut Mount, reason: &EndReason) {
@@ -281,10 +280,10 @@ pub(in crate::ops) fn advance(
     }
 }
 
-/// Asks to resume once the map has told the feature level, and then for the opens that the leader may have left out.
+/// Asks to resume once the map has arrived, and then for the opens that the leader may have left out.
 fn ask(cx: &mut Context) {
     let Some(attempt) = cx.resume.as_mut().filter(|_| cx.metadata.cluster.has_map()) else { return };
-    if attempt.begin_asking(cx.metadata.cluster.has(Feature::Footprints)) {
+    if attempt.begin_asking() {
         return session::attach(cx);
     }
     for inode in attempt.begin_rejoining(cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS)) {
@@ -303,7 +302,7 @@ pub(in crate::ops) fn on_rejoined(cx: &mut Context, inode: InodeId, answer: &Ans
 fn regain(cx: &mut Context, losses: &mut MountLosses) {
     let Some(attempt) = &mut cx.resume else { return };
     let Some(regain) = attempt.begin_regaining() else { return };
-    if cx.metadata.cluster.has(Feature::Replay) && attempt.has_all_bytes() {
+    if attempt.has_all_bytes() {
         cx.requester().session_request(Request::Mutate(regain), SessionPurpose::Regain);
     } else {
         give_up_replay(cx, losses);

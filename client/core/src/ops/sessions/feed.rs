@@ -7,6 +7,7 @@
 use crate::call::{Call, CallId};
 use crate::compat::Renewal;
 use crate::effect::{Heard, Notice};
+use crate::feed::Wish;
 use crate::feed::{Company, Feed, Subscription, WriteReports};
 use crate::file::{Backlog, File, Files};
 use crate::journal::Counter;
@@ -63,7 +64,7 @@ pub(in crate::ops) fn peek(cx: &mut Requester<'_>, files: &Files, id: CallId, pe
     {
         return Some(Call::GetAttributes { inode });
     }
-    if peek.feature() != Feature::ChangeFeeds && !cx.metadata.cluster.has(peek.feature()) {
+    if peek.feature().is_some_and(|feature| !cx.metadata.cluster.has(feature)) {
         cx.sink.fail(id, NamespaceError::Invalid);
     } else if matches!(peek, Peek::Closed(inode) if files.get(inode).is_some_and(|file| file.open.has_writers())) {
         cx.sink.fail(id, NamespaceError::Busy);
@@ -139,11 +140,11 @@ pub(in crate::ops) fn send(cx: &mut Requester<'_>, feed: &mut Feed) {
     }
     let company = company(cx);
     feed.subscription.follow(company, cx.now());
-    let Some(needs) = feed.subscription.needs() else { return };
-    if cx.metadata.cluster.lacks(needs) && feed.subscription.refuse() {
+    let Some(&Wish { needs, .. }) = feed.subscription.wish() else { return };
+    if needs.is_some_and(|feature| cx.metadata.cluster.lacks(feature)) && feed.subscription.refuse() {
         cx.sink.notify(Notice::Changes(Heard::Unsupported));
     }
-    if may_send && cx.metadata.cluster.has(needs) {
+    if may_send && cx.metadata.cluster.has_map() && needs.is_none_or(|feature| cx.metadata.cluster.has(feature)) {
         subscribe(cx, &mut feed.subscription, company);
     }
 }

@@ -21,7 +21,6 @@ use crate::payload::ChunkReply;
 use crate::sink::{Fate, Sent, SentChange};
 use holdfast_types::{ChunkKey, check};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp};
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::Outcome;
 
 /// Returns whether a call has sent a change under an ended session. It is then answered or under way.
@@ -38,7 +37,7 @@ pub(super) fn inquire(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, a
 
 /// Asks about the next change, and after the last for the attributes.
 fn ask_next(cx: &mut Requester<'_>, data: &mut FileData, id: CallId) {
-    let can_ask = cx.metadata.cluster.has(Feature::TrackedOverwrites);
+    let can_ask = cx.metadata.cluster.has_map();
     let Some(Sent::Changes(changes)) = cx.sink.calls.sent_before_end(id).filter(|_| can_ask) else {
         return fail(cx, data, id);
     };

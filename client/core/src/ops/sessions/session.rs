@@ -4,7 +4,7 @@ use super::pause;
 use crate::call::{Call, CallId};
 use crate::compat::{self, Attached, Directive};
 use crate::effect::Notice;
-use crate::error::{ClientError, End};
+use crate::error::End;
 use crate::file::Space;
 use crate::journal::{SESSION, SessionRecord};
 use crate::lease::{Phase, Session, TurnStage};
@@ -21,7 +21,6 @@ use holdfast_wire::browsing::BrowseRequest;
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::footprint::Contact;
 use holdfast_wire::lease::{Recall, Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::resume::Resume;
@@ -88,14 +87,12 @@ pub(in crate::ops) fn attach(cx: &mut Context) {
     cx.requester().session_request(request, SessionPurpose::Attach);
 }
 
-/// Asks to end the sessions of the host's dead mounts, once the feature level is known. A later session does not ask
+/// Asks to end the sessions of the host's dead mounts, once the first map has arrived. A later session does not ask
 /// again, because each new leader would give a clone another chance to end its original.
 pub(in crate::ops) fn end_predecessors(cx: &mut Context) {
     let predecessors = std::mem::take(&mut cx.config.predecessors);
-    if cx.metadata.cluster.has(Feature::Predecessors) {
-        for predecessor in predecessors {
-            cx.requester().session_request(Request::EndPredecessor(predecessor), SessionPurpose::EndPredecessor);
-        }
+    for predecessor in predecessors {
+        cx.requester().session_request(Request::EndPredecessor(predecessor), SessionPurpose::EndPredecessor);
     }
 }
 
@@ -140,10 +137,7 @@ pub(in crate::ops) fn confirm_mount(cx: &mut Context, id: CallId) {
     if !cx.metadata.cluster.has_map() {
         return cx.sink.calls.park(WaitFor::Map, id, Call::Mount);
     }
-    match cx.metadata.cluster.level().require(Feature::StrictFences) {
-        Ok(()) => cx.requester().mutate(Mutation::FenceStrictly, Purpose::FenceStrictly(id)),
-        Err(error) => cx.sink.fail(id, ClientError::Refused { reason: error.to_string() }),
-    }
+    cx.requester().mutate(Mutation::FenceStrictly, Purpose::FenceStrictly(id));
 }
 
 // ---- renewals ----
@@ -180,8 +174,7 @@ pub(in crate::ops) fn on_renewed(
     };
     let now = cx.now();
     // The leader answers a shared volume's renewal early if another host must know that this one is alive.
-    let may_be_probe =
-        renewal.directives.is_empty() && cx.leases.needs_read_leases() && cx.metadata.cluster.has(Feature::Takings);
+    let may_be_probe = renewal.directives.is_empty() && cx.leases.needs_read_leases() && cx.metadata.cluster.has_map();
     let mut is_awaited =
         renew_read_leases(cx, data, sharing, sent_at, answer.term, answer.applied, renewal.take_read_recalls());
     cx.leases.extend_session(sent_at, now);

@@ -22,7 +22,6 @@ use crate::sink::Sink;
 use holdfast_types::{InjectedBug, InodeId, Instant, Term, Timestamp, check};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::lease::{Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Mutation, Outcome, Query, SetAttributes, SizeCommit};
 use holdfast_wire::resume::Use;
@@ -263,7 +262,7 @@ impl Requester<'_> {
             || self.config.bugs.has(InjectedBug::ExpiredLeaseNamed);
         // A new leader does not hold back this mount's own change, and may show it to another host first.
         let is_settled = self.changes.is_empty() || self.leases.has(Scope::Volume, Rights::EXCLUDE_SESSIONS);
-        is_valid && is_settled && !self.is_recovering && self.metadata.cluster.has(Feature::LeasedQueries)
+        is_valid && is_settled && !self.is_recovering && self.metadata.cluster.has_map()
     }
 
     pub fn subscribe_map(&mut self) {
@@ -335,8 +334,8 @@ impl Requester<'_> {
 
     /// Notes an open for writing, unless the service will see it.
     pub fn note_writer(&mut self, inode: InodeId) {
-        // From that level on, the service goes by size commits. The kernel's write-back cache writes without one.
-        if !self.metadata.cluster.has(Feature::Takings) || self.config.kernel_write_back {
+        // The service goes by size commits. The kernel's write-back cache writes without one.
+        if !self.metadata.cluster.has_map() || self.config.kernel_write_back {
             self.leases.0.note_use(inode, Use::Write);
         }
     }

@@ -21,7 +21,6 @@ use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::{ChunkIndex, InodeId};
 use holdfast_wire::blocks::whole_blocks;
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 
 /// Whether a call may make or reserve a hole, so that it must wait until the feature level is known.
@@ -105,7 +104,7 @@ pub(in crate::ops) fn start(cx: &mut Requester<'_>, data: &mut FileData, space: 
         return cx.sink.fail(id, NamespaceError::TooLarge);
     }
     // If the previous worker got as far as the request's next step, another host may have truncated the file since.
-    if length == 0 || !cx.metadata.cluster.has(Feature::BlockCounts) || cx.recovery.has_zeroing(cx.sink, id) {
+    if length == 0 || !cx.metadata.cluster.has_map() || cx.recovery.has_zeroing(cx.sink, id) {
         return cx.sink.complete(id, Ok(Reply::Done));
     }
     if !write::take_space(&cx.leases, data, space, id, call) {

@@ -18,7 +18,6 @@ use crate::ops::state::requester::Requester;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InodeId, check};
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Mutation, SizeCommit};
 
 /// Starts `Call::Release`. After a silence of the session's whole time to live, another host may have taken the file while it
@@ -91,16 +90,14 @@ fn close_writer(
     handle: HandleId,
 ) {
     let file = files.get_mut(inode).expect("a handle keeps its file");
-    // Below level 3, every new file would wait. The level is unknown for a moment after mounting.
-    let is_promised = !cx.metadata.cluster.lacks(Feature::StagedContent) && !file.is_gone() && file.base().links > 0;
+    let is_promised = !file.is_gone() && file.base().links > 0;
     let left = CrashLeaves::of(file, cx.config.request_bytes);
     let must_wait = if !is_promised
         || (left != CrashLeaves::OldOrNew && stage::on_close(cx, file, &writes.space, &mut writes.staging))
     {
         false
     } else {
-        let is_atomic =
-            left != CrashLeaves::Anything || (cx.metadata.cluster.has(Feature::Patches) && patch::on_close(file));
+        let is_atomic = left != CrashLeaves::Anything || (cx.metadata.cluster.has_map() && patch::on_close(file));
         match order::on_close(cx, file, id, handle, is_atomic) {
             Closing::Parked => return,
             Closing::Queued => false,
@@ -128,9 +125,7 @@ fn close_writer(
 
 /// Whether `close` may return once a delegated file's first content is stored.
 fn may_defer_first_size(cx: &Requester<'_>, file: &File) -> bool {
-    file.stored_end() == 0
-        && cx.leases.rights(file.inode()) == Rights::DELEGATION
-        && cx.metadata.cluster.has(Feature::SizedCloses)
+    file.stored_end() == 0 && cx.leases.rights(file.inode()) == Rights::DELEGATION && cx.metadata.cluster.has_map()
 }
 
 /// Answers the closes whose writes the cluster can no longer refuse.

@@ -28,7 +28,6 @@ use holdfast_types::{ChunkIndex, ChunkKey, InodeId, check};
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
 use holdfast_wire::copy::COPY_BYTES_MAX;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Outcome, SetAttributes};
 
 /// The most that one call copies, in requests. All are in flight at once. By eye: the call's two commits then cost
@@ -42,7 +41,7 @@ pub(in crate::ops) fn start(cx: &mut Requester<'_>, data: &mut FileData, losses:
         return cx.sink.fail(id, ClientError::BadHandle);
     };
     let has_loss = losses.dropped.concerns(source_handle) || losses.dropped.concerns(handle);
-    if !cx.metadata.cluster.has(Feature::Copies) || cx.config.read_only || !mode.write || has_loss {
+    if !cx.metadata.cluster.has_map() || cx.config.read_only || !mode.write || has_loss {
         return decline(cx.sink, id);
     }
     let is_blocked = |inode: &InodeId| data.files.get(*inode).is_some_and(File::is_blocked);

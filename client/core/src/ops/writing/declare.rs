@@ -9,7 +9,6 @@ use crate::ops::state::context::FileData;
 use crate::ops::state::purpose::SessionPurpose;
 use crate::ops::state::requester::Requester;
 use holdfast_types::{InodeId, Sequence};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::overwrites::Declaration;
@@ -18,7 +17,7 @@ use holdfast_wire::overwrites::Declaration;
 pub(super) fn on_write(cx: &Requester<'_>, data: &mut FileData, inode: InodeId, offset: u64) {
     if data.files.get(inode).is_some_and(|file| offset < file.stored_end())
         && !data.storage.declarations.has(inode)
-        && cx.metadata.cluster.has(Feature::TrackedOverwrites)
+        && cx.metadata.cluster.has_map()
     {
         data.storage.declarations.want(inode, Sequence(cx.sink.journal.peek(Counter::ChunkChange)), None);
     }

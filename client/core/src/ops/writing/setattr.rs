@@ -13,10 +13,7 @@ use crate::ops::state::requester::Requester;
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
-use holdfast_wire::namespace::{
-    Attributes, FileKind, Mutation, NamespaceError, ONLY_CLEARS_SET_IDS, Outcome, SetAttributes,
-};
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, SetAttributes};
 use holdfast_wire::open::Access;
 
 pub(in crate::ops) fn start(
@@ -25,11 +22,8 @@ pub(in crate::ops) fn start(
     writes: &mut PendingWrites,
     id: CallId,
     inode: InodeId,
-    mut set: SetAttributes,
+    set: SetAttributes,
 ) {
-    if !cx.metadata.cluster.has(Feature::RelativeModes) {
-        set.mode = set.mode.map(|mode| mode & !ONLY_CLEARS_SET_IDS);
-    }
     if set.atime.is_some() {
         data.atimes.forget(inode);
     }
@@ -136,7 +130,6 @@ pub(in crate::ops) fn on_set(
         space.on_refused(inode);
     }
     if matches!(result, Err(ClientError::Namespace(NamespaceError::Busy)))
-        && cx.metadata.cluster.has(Feature::Guards)
         && let Some(call @ Call::SetAttributes { .. }) = cx.sink.calls.get(id).cloned()
     {
         // The host that is in the way of this truncation may be dead, or have just closed the file.

@@ -22,7 +22,6 @@ use holdfast_types::{ChunkIndex, InjectedBug, InodeId, Sequence, check};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::lease::{Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{MTIME_UNCHANGED, Mutation, NamespaceError, Outcome, Query, SizeCommit};
 use std::collections::BTreeMap;
 
@@ -64,7 +63,7 @@ pub(in crate::ops) fn advance(
         Some(Step::Refresh) if !file.fresh.covers_all() && !cx.metadata.cluster.has_map() => {}
         Some(Step::Refresh) => {
             // Other hosts may hold the file, so the writes that wait for this answer must take it first.
-            let takes = !file.fresh.covers_all() && cx.metadata.cluster.has(Feature::Takings);
+            let takes = !file.fresh.covers_all();
             file.begin_refresh();
             let query = if takes { Query::Take { inode } } else { Query::GetAttributes { inode } };
             cx.query(query, Purpose::File(inode, FilePurpose::Refresh));
@@ -81,7 +80,7 @@ pub(in crate::ops) fn advance(
             let is_missed = !must_release && !file.syncs().is_empty() && cx.leases.rights(inode) == Rights::DELEGATION;
             let (size, commit) =
                 policy.begin_commit(file, must_release, cx.config.bugs.has(InjectedBug::SizeAheadOfBytes));
-            let size = with_own_time(size, file, cx.metadata.cluster.has(Feature::UntimedSizeCommits));
+            let size = with_own_time(size, file);
             // A new worker completes this commit. If it also extended the file again, it could undo a later truncate.
             let grown = file.syncs().iter().filter(|sync| matches!(sync.then, Then::Grown) && sync.end <= size.size);
             for id in grown.filter_map(|sync| sync.caller.call()) {
@@ -130,7 +129,7 @@ fn is_batched(
         && !log.changes(inode)
         && !space.reclaim.is_active()
         && leases.covers(inode, Rights::DEFER_SIZE)
-        && cluster.has(Feature::SizeCommitBatches)
+        && cluster.has_map()
 }
 
 /// Sends the next batch of size commits, if one is due.
@@ -147,7 +146,7 @@ pub(in crate::ops) fn send_batch(cx: &mut Requester<'_>, data: &mut FileData, wr
             && matches!(policy.next_step(file), Some(Step::Commit))
         {
             let (size, commit) = policy.begin_commit(file, false, runs_ahead);
-            sizes.push(with_own_time(size, file, cx.metadata.cluster.has(Feature::UntimedSizeCommits)));
+            sizes.push(with_own_time(size, file));
             commits.push((inode, commit));
         }
     }
@@ -340,10 +339,6 @@ pub(in crate::ops) fn on_checked(
 }
 
 /// Leaves the time out of a commit that follows no write. The cached time would undo another host's change.
-fn with_own_time(size: SizeCommit, file: &File, may_omit: bool) -> SizeCommit {
-    if may_omit && file.size.attributes().mtime.is_none() {
-        SizeCommit { mtime: MTIME_UNCHANGED, ..size }
-    } else {
-        size
-    }
+fn with_own_time(size: SizeCommit, file: &File) -> SizeCommit {
+    if file.size.attributes().mtime.is_none() { SizeCommit { mtime: MTIME_UNCHANGED, ..size } } else { size }
 }

@@ -24,7 +24,6 @@ use holdfast_types::{ChunkIndex, InjectedBug, InodeId, check};
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
 use holdfast_wire::group::CopyRun;
 use holdfast_wire::lease::{FileUse, Rights};
-use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Query};
 use holdfast_wire::open::Access;
 
@@ -265,7 +264,7 @@ pub(in crate::ops) fn flush_due(
         if awaited.claim || space.has_closers(inode) {
             file.blocks.request_claim();
         }
-        let may_patch = file.data.is_kept_together() && cx.metadata.cluster.has(Feature::Patches);
+        let may_patch = file.data.is_kept_together() && cx.metadata.cluster.has_map();
         if let Some((start, end)) = range.filter(|_| may_patch)
             && end - start < file.data.dirty().bytes()
             && let Some(ranges) = patch::ranges(file)

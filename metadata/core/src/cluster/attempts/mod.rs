@@ -13,10 +13,10 @@ pub(crate) mod standby_rules;
 use super::Cluster;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::txn::Txn;
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::credential::CredentialId;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError};
 use holdfast_wire::moves::Activity;
 use holdfast_wire::outside_writer::OutsideWriter;
@@ -106,7 +106,7 @@ pub(super) fn admit(cluster: &Cluster, by: CredentialId, id: VolumeId, client: &
     let is_used_by = |writer| claim.as_ref().is_some_and(|claim| claim.writer == writer && claim.is_used(id));
     let writer = OutsideWriter::of(client).filter(|writer| match writer {
         OutsideWriter::Follower => cluster.credentials.named(CREDENTIAL).is_some_and(|(scheduler, _)| scheduler == by),
-        OutsideWriter::Mover => cluster.level().has(Feature::StrictAttempts) || is_used_by(*writer),
+        OutsideWriter::Mover => Revision::StrictAttempts.holds_at(cluster.level()) || is_used_by(*writer),
     });
     if let Some(writer) = writer {
         let is_admitted = is_used_by(writer) && is_current(cluster, owner, writer, client.instance_generation.0);
@@ -135,7 +135,7 @@ pub(super) fn may_take(cluster: &Cluster, snapshot: &Snapshot) -> Applied<()> {
 pub(super) fn outdated_taker(cluster: &Cluster, snapshot: &Snapshot) -> Option<OutsideWriter> {
     OutsideWriter::ALL.into_iter().find(|writer| {
         let is_over = |attempt| !is_current(cluster, snapshot.source, *writer, attempt);
-        cluster.level().has(writer.confined_from()) && writer.attempt_of(snapshot).is_some_and(is_over)
+        Revision::confining(*writer).holds_at(cluster.level()) && writer.attempt_of(snapshot).is_some_and(is_over)
     })
 }
 

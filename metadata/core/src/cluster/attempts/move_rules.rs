@@ -5,10 +5,10 @@
 use crate::cluster::Cluster;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::moves::MoveRow;
 use crate::txn::Txn;
 use holdfast_types::{SessionId, Timestamp, VolumeId};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError};
 use holdfast_wire::moves::{Activity, BACKUP_MOUNT_POINT, MOVER_INSTANCE, Move, SILENCE_MAX, attempt_of};
 use holdfast_wire::snapshot::Snapshot;
@@ -37,7 +37,7 @@ fn readers(cluster: &Cluster, volume: VolumeId) -> impl Iterator<Item = (Session
 }
 
 fn is_backup(cluster: &Cluster, client: &ClientRecord) -> bool {
-    client.mount_point == BACKUP_MOUNT_POINT && cluster.level().has(Feature::MovesBesideBackups)
+    client.mount_point == BACKUP_MOUNT_POINT && Revision::MovesBesideBackups.holds_at(cluster.level())
 }
 
 /// A move as its callers see it.

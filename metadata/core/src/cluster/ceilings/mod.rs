@@ -11,11 +11,11 @@ pub(super) mod auditor;
 pub(super) mod ceiling_table;
 
 use super::Cluster;
+use crate::revisions::Revision;
 use crate::tables::ceiling::{Basis, CeilingRow};
 use crate::txn::Txn;
 use holdfast_types::VolumeId;
 use holdfast_wire::family::branch;
-use holdfast_wire::level::Feature;
 
 /// The rest is for deleted files whose purge is pending, and for space that was reserved before a limit was lowered.
 const FACTOR: u64 = 2;
@@ -39,7 +39,8 @@ impl Limited {
 
 impl Cluster {
     pub(super) fn size_limited(&self, volume: VolumeId) -> Option<Limited> {
-        let entry = self.volumes.get(&volume).filter(|entry| !entry.deleting && self.level().has(Feature::Audits))?;
+        let entry =
+            self.volumes.get(&volume).filter(|entry| !entry.deleting && Revision::Audits.holds_at(self.level()))?;
         let family = entry.record.family();
         let layer = self.families.get(family).and_then(|family| family.layer(volume)).unwrap_or_default();
         let basis = Basis { limits_version: entry.record.limits_version, branch: branch(layer) };

@@ -14,6 +14,7 @@ pub(super) mod uptime;
 
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::credential::{self as rows, CreatorRow, CredentialRow, OwnerRow, UptimeRow};
 use crate::tables::number_at;
 use crate::txn::{Txn, decode};
@@ -23,7 +24,7 @@ use holdfast_wire::credential::{
     CREDENTIALS_MAX, Caller, CredentialId, CredentialState, NewCredential, Operators, Publication, Role, Scope,
 };
 use holdfast_wire::extensions::Extensions;
-use holdfast_wire::level::{Feature, Level};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::scheduler;
 use owners::Owners;
@@ -199,7 +200,7 @@ impl Credentials {
         // A late duplicate must not undo a revocation. The node plugins' issuer draws no nonce.
         let is_spent =
             |row: &CredentialRow| row.name == name && row.nonce == nonce && row.standing != CredentialState::Valid;
-        if level.has(Feature::FinalRevocations) && nonce != 0 && self.all().any(|(_, row)| is_spent(row)) {
+        if Revision::FinalRevocations.holds_at(level) && nonce != 0 && self.all().any(|(_, row)| is_spent(row)) {
             return Err(invalid(format!("the credential {name:?} that this request created is no longer valid")));
         }
         if let Some((id, row)) = self.named(&name).filter(|(_, row)| row.standing == CredentialState::Valid) {

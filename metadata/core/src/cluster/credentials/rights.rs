@@ -19,7 +19,6 @@ use holdfast_wire::credential::{
     Credential, CredentialId, CredentialState, MapAccess, NODE_VOLUMES_MAX, Role, SESSIONS_MAX, Scope,
 };
 use holdfast_wire::deletion::INLINE_LABEL;
-use holdfast_wire::level::Feature;
 use holdfast_wire::map::{MapUpdate, SessionGrant};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::permission::denial;
@@ -189,11 +188,9 @@ impl Cluster {
         }
     }
 
-    /// Whether a live session is from before the upgrade, and its owner can be recorded now.
+    /// Whether a live session was opened by release 0.1.0, which recorded no owner.
     pub(crate) fn lacks_owner(&self, session: SessionId) -> bool {
-        self.level().has(Feature::Credentials)
-            && self.credentials.owner(session).is_none()
-            && self.live.contains_key(&session)
+        self.credentials.owner(session).is_none() && self.live.contains_key(&session)
     }
 
     /// The live sessions that have an owner.

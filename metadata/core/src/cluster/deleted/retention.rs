@@ -16,7 +16,6 @@ use holdfast_wire::deletion::{DeletedPage, DeletedVolume, UNRETAINED_LABEL};
 use holdfast_wire::events::{Actor, ClusterEvent, Phase};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::health::{Severity, volume_subject};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::MetadataError;
 use std::time::Duration;
 
@@ -71,9 +70,6 @@ impl Retention {
         seen: Option<(VolumeId, u64)>,
     ) -> Result<ClusterCommand, MetadataError> {
         let machine = &cx.replica.machine;
-        if !machine.level().has(Feature::RetainedVolumes) {
-            return Ok(ClusterCommand::DeleteVolume { name, seen });
-        }
         if let Some(entry) = machine.named(&name) {
             let found = (entry.record.id, entry.labels_version);
             if entry.labels.contains_key(UNRETAINED_LABEL) && seen.is_none_or(|seen| seen == found) {
@@ -105,11 +101,7 @@ impl Retention {
         };
         let later = machine.deleted.rows().range(after..).filter(|(id, _)| **id > after);
         DeletedPage {
-            retention_seconds: if machine.level().has(Feature::RetainedVolumes) {
-                machine.deleted.retention().seconds
-            } else {
-                0
-            },
+            retention_seconds: machine.deleted.retention().seconds,
             volumes: later.take(LISTED_MAX).map(describe).collect(),
         }
     }

@@ -9,13 +9,13 @@
 
 use crate::cluster::Cluster;
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::cluster::VolumeEntryRow;
 use crate::tables::deleted::DeletedRow;
 use crate::tables::snapshot::SnapshotRow;
 use crate::txn::Txn;
 use holdfast_types::VolumeId;
 use holdfast_wire::deletion::RETENTION_SECONDS_DEFAULT;
-use holdfast_wire::level::Feature;
 use holdfast_wire::lineage::{SNAPSHOT_LABEL, VOLUME_LABEL};
 use holdfast_wire::moves::original_of;
 use holdfast_wire::scheduler::Task;
@@ -84,7 +84,7 @@ pub(crate) fn hidden_snapshots(cluster: &Cluster, volume: VolumeId) -> Vec<Snaps
 
 /// Makes an undeleted volume an ordinary one, if it was retired. A snapshot whose name is taken stays hidden.
 pub(crate) fn revive(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId) {
-    if !cluster.level().has(Feature::RetiredVolumes) {
+    if !Revision::RetiredVolumes.holds_at(cluster.level()) {
         return;
     }
     let mut entry = cluster.volumes[&volume].clone();

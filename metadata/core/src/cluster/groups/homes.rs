@@ -18,11 +18,11 @@ use crate::cluster::placement::moves::Placed;
 use crate::command::{Move, ViewStep, home};
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::cluster::{self as rows, GroupRow, NodeRow};
 use crate::txn::Txn;
 use holdfast_types::{GroupId, NodeId, SetId};
 use holdfast_wire::admin::StoragePlace;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use std::collections::BTreeSet;
 
@@ -137,7 +137,7 @@ impl Cluster {
         let there = |other: &NodeRow| other.record.alive || !row.record.alive;
         // A node that is drained, or a disk that changes its pool, keeps its groups for as long as the pool needs it. So
         // neither must keep a dead node from being replaced.
-        let has_pools = self.level().has(Feature::Pools);
+        let has_pools = Revision::Pools.holds_at(self.level());
         let is_needed = |id| has_pools && !row.record.alive && self.is_used(id);
         let in_use = |(id, other): &(&NodeId, &NodeRow)| match other.place {
             _ if **id == node => false,

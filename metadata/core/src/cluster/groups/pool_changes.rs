@@ -8,9 +8,9 @@ use super::pools::Pool;
 use super::sets;
 use crate::cluster::Cluster;
 use crate::cluster::placement::Place;
+use crate::revisions::Revision;
 use crate::tables::cluster::NodeRow;
 use holdfast_types::{NodeId, PoolId};
-use holdfast_wire::level::Feature;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A disk that names another pool than it is in.
@@ -61,7 +61,7 @@ impl Cluster {
     /// A pool that takes a new name: all its disks give it that name, which no pool with groups has. A pool that a
     /// metadata restore has left without a name takes one from any of its disks.
     pub(crate) fn due_renaming(&self) -> Option<(PoolId, &str)> {
-        let mut changing = self.changing_disks().into_iter().filter(|_| self.level().has(Feature::Pools));
+        let mut changing = self.changing_disks().into_iter().filter(|_| Revision::Pools.holds_at(self.level()));
         let mut refused = BTreeSet::new();
         changing.find_map(|Changing { from, to, .. }| {
             let (Pool::Numbered(id), Pool::Unused(name)) = (from, to) else { return None };

@@ -9,12 +9,12 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::placement::Place;
+use crate::revisions::Revision;
 use crate::tables::cluster::{self as rows, NodeRow};
 use crate::txn::Txn;
 use holdfast_types::pool::{DEFAULT_POOL, POOLS_MAX};
 use holdfast_types::{NodeId, PoolId};
 use holdfast_wire::admin::StoragePlace;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::pools::named_pool;
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,7 +60,7 @@ impl Cluster {
 
     /// The pool that a disk is in.
     pub(crate) fn pool_of(&self, place: Place) -> Pool<'_> {
-        if !self.groups.is_empty() && !self.level().has(Feature::Pools) {
+        if !self.groups.is_empty() && !Revision::Pools.holds_at(self.level()) {
             return Pool::DEFAULT;
         }
         let kept = || self.groups.pools_on(place).map(Pool::Numbered);

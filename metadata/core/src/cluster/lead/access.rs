@@ -1,6 +1,6 @@
 //! The leader's work on sessions and credentials: their requests, and the expiry of credentials.
 
-use super::plan::{Plan, Planned, Read, require_feature};
+use super::plan::{Plan, Planned, Read, require_level};
 use crate::api::Caller;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::credentials::uptime::Uptime;
@@ -9,7 +9,6 @@ use crate::replies::leader_is_new;
 use crate::requests::cluster::AccessRequest;
 use holdfast_wire::browsing::BrowseRequest;
 use holdfast_wire::credential::{CredentialId, Role, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 
 /// Ticks between two scans for credentials that expire.
@@ -48,10 +47,8 @@ pub(super) fn plan(cx: &ClusterContext<'_>, uptime: &mut Uptime, from: Caller, r
     let by = credential_of(from);
     let command = match request {
         AccessRequest::OpenSession { volume, client, read_only, nonce } => {
-            if !cx.replica.machine.level().has(Feature::Credentials) {
-                return Ok(Plan::Propose(ClusterCommand::OpenSession { volume, client, read_only, nonce }));
-            }
-            AccessCommand::OpenSession { by, volume, client, read_only, nonce }
+            let command = AccessCommand::OpenSession { by, volume, client, read_only, nonce };
+            return Ok(Plan::Propose(ClusterCommand::Access(command)));
         }
         AccessRequest::Browse(request) => return plan_browsing(cx, by, request),
         AccessRequest::BindSession { session, credential } => AccessCommand::Bind { session, credential },
@@ -72,7 +69,6 @@ pub(super) fn plan(cx: &ClusterContext<'_>, uptime: &mut Uptime, from: Caller, r
 }
 
 fn plan_browsing(cx: &ClusterContext<'_>, by: CredentialId, request: BrowseRequest) -> Planned {
-    require_feature(cx, Feature::Browsing)?;
     Ok(match request {
         BrowseRequest::List { parent } => Plan::Read(Read::Shown { parent }),
         BrowseRequest::Open { browse, nonce } => {
@@ -87,11 +83,7 @@ fn plan_browsing(cx: &ClusterContext<'_>, by: CredentialId, request: BrowseReque
 
 /// Plans a command. One that takes rights away is answered only once the storage nodes enforce it.
 pub(super) fn plan_command(cx: &ClusterContext<'_>, command: AccessCommand) -> Planned {
-    if let Err(error) = cx.replica.machine.level().require(Feature::Credentials) {
-        let reason = "the leader is new, or the pool is not formed yet; try again".into();
-        let is_known = cx.replica.is_ready_to_lead() && !cx.replica.machine.groups.is_empty();
-        return Err(if is_known { error.into() } else { MetadataError::Unavailable { reason } });
-    }
+    require_level(cx)?;
     let (takes_rights, volume) = match &command {
         AccessCommand::SetPublication { volume, publication, .. } => {
             (publication.as_ref().is_none_or(|given| given.read_only), Some(*volume))

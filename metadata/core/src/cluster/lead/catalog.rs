@@ -2,7 +2,7 @@
 
 use super::access::{self, credential_of, scope_of};
 use super::pending::{Pending, Work};
-use super::plan::{CatalogRead, Plan, Planned, Read, require_ready};
+use super::plan::{CatalogRead, Plan, Planned, Read, require_level, require_ready};
 use crate::api::Caller;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::deleted::retention::Retention;
@@ -12,7 +12,6 @@ use crate::command::{AccessCommand, ClusterCommand};
 use crate::requests::cluster::CatalogRequest;
 use holdfast_types::VolumeId;
 use holdfast_wire::credential::Scope;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::pools::Placement;
 use holdfast_wire::volume::check_new_volume_name;
@@ -52,7 +51,7 @@ pub(super) fn plan(
     Ok(match request {
         CatalogRequest::Create { name, limits, open, labels, placement } => {
             if placement != Placement::default() {
-                // A new leader's state may lack the pool or the feature level.
+                // A new leader's state may lack the pool.
                 require_ready(cx, nodes)?;
             } else if matches!(scope_of(cx, from), Some(Scope::Node { .. })) {
                 let by = credential_of(from);
@@ -88,7 +87,7 @@ pub(super) fn plan(
 }
 
 fn on_deleted(cx: &ClusterContext<'_>, command: ClusterCommand) -> Planned {
-    cx.replica.machine.level().require(Feature::RetainedVolumes)?;
+    require_level(cx)?;
     Ok(Plan::Propose(command))
 }
 

@@ -16,7 +16,7 @@ use holdfast_wire::audit::AuditOrders;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::Watermark;
-use holdfast_wire::level::Feature;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Response};
 
 /// The parts of the leader that a heartbeat concerns.
@@ -104,7 +104,7 @@ pub(super) fn reply(cx: &ClusterContext<'_>, extras: Option<ReplyExtras>) -> Res
     if let Some(rates) = machine.rates_of(&in_use) {
         extensions.set(&rates);
     }
-    if machine.level().has(Feature::Watermarks) {
+    if machine.level() >= Level::LOWEST {
         extensions.set(&Watermark([cx.replica.applied_end(), cx.volumes_applied]).within(cx.config.shard));
     }
     if let Some(point) = machine.timeline.newest() {

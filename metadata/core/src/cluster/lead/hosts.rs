@@ -1,13 +1,13 @@
 //! Decides on the requests about the hosts of `holdfast host`.
 
-use super::plan::{Plan, Planned, Read, require_ready};
+use super::plan::{Plan, Planned, Read, require_level, require_ready};
 use super::upgrade;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::hosts::host_contacts::HostContacts;
 use crate::cluster::nodes::Nodes;
 use crate::command::{ClusterCommand, HostCommand};
 use holdfast_wire::hosts::HostRequest;
-use holdfast_wire::level::Feature;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::Response;
 
 pub(super) fn plan(
@@ -19,10 +19,10 @@ pub(super) fn plan(
     require_ready(cx, nodes)?;
     let machine = &cx.replica.machine;
     if matches!(request, HostRequest::Begin) && machine.groups.is_empty() {
-        let to = Feature::Hosts.level();
+        let to = Level::LOWEST;
         return upgrade::plan(cx, nodes, to, |checked| ClusterCommand::Hosts(HostCommand::Begin { to, checked }));
     }
-    machine.level().require(Feature::Hosts)?;
+    require_level(cx)?;
     let command = match request {
         HostRequest::Begin => return Ok(Plan::Answer(Response::Done)),
         HostRequest::Read { registrar, silent } => return Ok(Plan::Read(Read::Roster { registrar, silent })),
@@ -32,10 +32,7 @@ pub(super) fn plan(
         }
         HostRequest::Amend(amendment) => HostCommand::Amend(amendment),
         HostRequest::Issue { version, host, purpose } => HostCommand::Issue { version, host, purpose },
-        HostRequest::MoveServer { server, address } => {
-            machine.level().require(Feature::MovedServers)?;
-            HostCommand::MoveServer { server, address }
-        }
+        HostRequest::MoveServer { server, address } => HostCommand::MoveServer { server, address },
         HostRequest::RecordKey(record) => {
             machine.level().require(Feature::RetiredKeys)?;
             HostCommand::RecordKey(record)

@@ -3,16 +3,15 @@
 
 use super::pending::Pending;
 use super::plan::{Plan, Planned};
-use crate::api::{Caller, ticks};
+use crate::api::Caller;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::liveness::Liveness;
 use crate::cluster::moves::move_guard::MoveGuard;
 use crate::cluster::nodes::Nodes;
 use crate::cluster::nodes::steps::blocked_groups;
-use crate::command::{ClusterCommand, LossCommand, ViewChange, ViewStep};
+use crate::command::{ClusterCommand, LossCommand, ViewChange};
 use holdfast_types::{Epoch, GroupId, Term};
 use holdfast_wire::evidence::Risk;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::MetadataError;
 use std::collections::BTreeMap;
 
@@ -33,7 +32,6 @@ impl MarkedGroups {
         groups: Vec<(GroupId, Epoch)>,
     ) -> Planned {
         let machine = &cx.replica.machine;
-        machine.level().require(Feature::GivenUpBlocks)?;
         let Caller::Server(server) = from else {
             return Err(MetadataError::Invalid { reason: "the request names no volume".into() });
         };
@@ -44,15 +42,8 @@ impl MarkedGroups {
 
     /// The groups whose primaries have sent no heartbeat since, so that no report counts their marks yet.
     pub(super) fn uncounted(&self, live: Liveness<'_>) -> Vec<GroupId> {
-        // A node of release 0.4.0 counts only at intervals.
-        let lag = if live.machine.level().has(Feature::TakingBack) {
-            0
-        } else {
-            2 * ticks(holdfast_types::limits::NODE_HEARTBEAT)
-        };
         let heard = |group| live.heard().get(&live.machine.groups.get(group)?.view.primary.node);
-        let is_uncounted =
-            |(group, tick): &(&GroupId, &u64)| heard(**group).is_some_and(|heard| heard.tick <= **tick + lag);
+        let is_uncounted = |(group, tick): &(&GroupId, &u64)| heard(**group).is_some_and(|heard| heard.tick <= **tick);
         self.reported.iter().filter(is_uncounted).map(|(group, _)| *group).collect()
     }
 }
@@ -73,12 +64,8 @@ pub(super) fn recover_groups(
     let cancellations = move_guard.cancel_damaged(cx, &lost);
     pending.cancel_moves(cx, cancellations);
     let views: Vec<ViewChange> = accepted.into_iter().map(|(change, _)| change).collect();
-    if !lost.is_empty() && cx.replica.machine.level().has(Feature::GivenUpBlocks) {
+    if !lost.is_empty() {
         return Ok(Plan::Propose(ClusterCommand::Loss(LossCommand::GiveUp { views, lost })));
-    }
-    let replaces = views.iter().flat_map(|change| &change.steps).any(|step| matches!(step, ViewStep::Replace { .. }));
-    if replaces {
-        cx.replica.machine.level().require(Feature::GroupRecovery)?;
     }
     Ok(Plan::Propose(ClusterCommand::Update { nodes: Vec::new(), views }))
 }

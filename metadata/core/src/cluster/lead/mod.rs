@@ -166,8 +166,9 @@ impl ClusterLead {
             ClusterRequest::ListSnapshots { volume, name, after } => {
                 Ok(Plan::Read(Read::Snapshots { volume, name, after }))
             }
-            ClusterRequest::CheckSnapshotGroup(new) => snapshots::plan_check(cx, new),
-            ClusterRequest::ChangeSnapshots(command) => snapshots::plan(cx, command),
+            // Only a confirmed leader may refuse a group: a name may just have become free.
+            ClusterRequest::CheckSnapshotGroup(new) => Ok(Plan::Read(Read::SnapshotGroup(Box::new(new)))),
+            ClusterRequest::ChangeSnapshots(command) => Ok(snapshots::plan(command)),
             ClusterRequest::FenceSession { session } => {
                 let volume = cx.shards.session(session).map(|(volume, _)| volume);
                 self.fences.add(cx.replica, waiter, session, volume)?;

@@ -8,7 +8,6 @@ use crate::cluster::moves::move_plan;
 use crate::cluster::nodes::Nodes;
 use crate::command::{ClusterCommand, MoveCommand};
 use crate::requests::cluster::MovesRequest;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Response;
 
 pub(super) fn plan(
@@ -19,7 +18,6 @@ pub(super) fn plan(
     request: MovesRequest,
 ) -> Planned {
     require_ready(cx, nodes)?;
-    cx.replica.machine.level().require(Feature::Moves)?;
     let command = match request {
         MovesRequest::List => return Ok(Plan::Read(Read::Moves)),
         MovesRequest::Begin { volume, labels_version, destination, nonce } => {

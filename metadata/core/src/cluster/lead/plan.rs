@@ -10,7 +10,7 @@ use holdfast_types::{GroupId, SessionId, VolumeId};
 use holdfast_wire::audit::AuditOrders;
 use holdfast_wire::credential::{CredentialId, Scope};
 use holdfast_wire::extensions::Extensions;
-use holdfast_wire::level::Feature;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Response};
 use holdfast_wire::rate_cap::VolumesInUse;
 use holdfast_wire::scheduler::ScheduleRequest;
@@ -100,6 +100,17 @@ pub(super) fn is_ready(cx: &ClusterContext<'_>, nodes: &Nodes) -> bool {
 /// Refuses a request for now, unless the leader [`is_ready`].
 pub(super) fn require_ready(cx: &ClusterContext<'_>, nodes: &Nodes) -> Result<(), MetadataError> {
     if is_ready(cx, nodes) { Ok(()) } else { Err(leader_is_new()) }
+}
+
+/// Refuses a request for now, if the cluster has no feature level yet. It gets one when the pool forms, or from its first
+/// host.
+pub(super) fn require_level(cx: &ClusterContext<'_>) -> Result<(), MetadataError> {
+    if cx.replica.machine.level() >= Level::LOWEST {
+        return Ok(());
+    }
+    Err(MetadataError::Unavailable {
+        reason: "the pool is not formed yet: too few storage nodes have registered".into(),
+    })
 }
 
 /// Refuses a request that needs a higher feature level. A new leader may have yet to apply that level, so its refusal

@@ -1,6 +1,6 @@
 //! Decides on the requests about metadata servers and their shards.
 
-use super::plan::{Plan, Planned};
+use super::plan::{Plan, Planned, require_level};
 use crate::api::Caller;
 use crate::cluster::Cluster;
 use crate::cluster::context::ClusterContext;
@@ -8,7 +8,6 @@ use crate::cluster::servers::membership::{Membership, abandonment, awaits_founde
 use crate::command::{ClusterCommand, ShardCommand};
 use crate::requests::cluster::ServerRequest;
 use holdfast_types::{ShardId, Term};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 
 pub(super) fn plan(
@@ -29,7 +28,7 @@ pub(super) fn plan(
             ClusterCommand::AddServer { server, address, replaces }
         }
         ServerRequest::AddToShard(new) => {
-            machine.level().require(Feature::Shards)?;
+            require_level(cx)?;
             ClusterCommand::Shards(ShardCommand::AddServer(*new))
         }
         ServerRequest::Remove { server } => {

@@ -1,31 +1,19 @@
 //! Decides on the requests that change snapshots, and on the end of a pending snapshot.
 
-use super::plan::{Plan, Planned, Read, require_feature};
+use super::plan::Plan;
 use crate::cluster::context::ClusterContext;
 use crate::command::{ClusterCommand, SnapshotCommand};
 use crate::tables::snapshot::SnapshotRow;
 use holdfast_types::VolumeId;
-use holdfast_wire::level::Feature;
-use holdfast_wire::snapshot::NewGroup;
 
 /// A seal is answered only once the storage nodes enforce it.
-pub(super) fn plan(cx: &ClusterContext<'_>, command: SnapshotCommand) -> Planned {
-    require_feature(cx, Feature::Snapshots)?;
+pub(super) fn plan(command: SnapshotCommand) -> Plan {
     let sealed = match &command {
         SnapshotCommand::Seal(seal) => vec![seal.new.volume],
-        SnapshotCommand::SealGroup(seals) => {
-            require_feature(cx, Feature::GroupSnapshots)?;
-            seals.iter().map(|seal| seal.new.volume).collect()
-        }
-        _ => return Ok(Plan::Propose(ClusterCommand::Snapshot(command))),
+        SnapshotCommand::SealGroup(seals) => seals.iter().map(|seal| seal.new.volume).collect(),
+        _ => return Plan::Propose(ClusterCommand::Snapshot(command)),
     };
-    Ok(Plan::Enforce(ClusterCommand::Snapshot(command), sealed))
-}
-
-/// Only a confirmed leader may refuse a group: a name may just have become free.
-pub(super) fn plan_check(cx: &ClusterContext<'_>, new: NewGroup) -> Planned {
-    require_feature(cx, Feature::GroupSnapshots)?;
-    Ok(Plan::Read(Read::SnapshotGroup(Box::new(new))))
+    Plan::Enforce(ClusterCommand::Snapshot(command), sealed)
 }
 
 /// The end of the pending snapshots of a pause, once their shard has followed all their seals, with them or without.

@@ -22,6 +22,11 @@ pub(super) fn plan(
     if to <= cx.replica.machine.level() {
         return Ok(Plan::Answer(Response::Done));
     }
+    let checked = cx.replica.machine.members_ever() as u64;
+    // Every peer that can connect speaks this level. A dead one must not block it, because no removal works below it.
+    if to <= Level::LOWEST {
+        return Ok(Plan::Propose(command(checked)));
+    }
     let live = nodes.liveness(cx);
     let is_heard = |member| match member {
         Caller::Server(id) => cx.replica.hears(id.0),
@@ -31,7 +36,7 @@ pub(super) fn plan(
     let machine = &cx.replica.machine;
     // Include the voters, because the first leader may not have recorded them yet.
     let voters = cx.replica.members().voters.into_iter().map(|id| Caller::Server(ServerId(id)));
-    // The removal of a dead node may need the new level: below level 3, a lost block stops its group's rebuild.
+    // A dead node that is being removed will never report its build.
     let is_given_up = |member: &Caller| {
         let Caller::Storage(id) = member else { return false };
         let is_removed = |place| matches!(place, StoragePlace::Leaving { .. }) || machine.hosts.is_lost(*id);
@@ -39,7 +44,6 @@ pub(super) fn plan(
     };
     let present = machine.present_members().filter(|member| !is_given_up(member));
     let members: BTreeSet<Caller> = present.chain(voters).collect();
-    let checked = machine.members_ever() as u64;
     cx.builds.may_raise(to, members.into_iter().map(|member| (member, is_heard(member))))?;
     Ok(Plan::Propose(command(checked)))
 }

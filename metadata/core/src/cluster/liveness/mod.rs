@@ -25,7 +25,6 @@ use heard::{DiskHealth, Extras, Heard};
 use holdfast_types::limits::{NODE_SUSPECT_AFTER, NODE_TTL};
 use holdfast_types::{InjectedBug, Instant, MemberId, NodeId};
 use holdfast_wire::evidence::NodeEvidence;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Heartbeat, MetadataError};
 use overheard::Overheard;
 use std::collections::BTreeMap;
@@ -196,9 +195,7 @@ impl<'a> Liveness<'a> {
         if self.heard().contains_key(&node) {
             return Some(self.silent_for(node));
         }
-        // A node of an earlier release reaches a follower only while it searches for the leader.
-        let is_meaningful = self.since().is_some() && self.machine.level().has(Feature::OverheardHeartbeats);
-        self.heartbeats.overheard.silent_for(node, self.ticks).filter(|_| is_meaningful)
+        self.heartbeats.overheard.silent_for(node, self.ticks).filter(|_| self.since().is_some())
     }
 
     /// [`Self::is_silent`], without what this server has seen before its election.

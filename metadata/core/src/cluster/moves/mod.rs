@@ -17,6 +17,7 @@ use super::{Cluster, snapshots};
 use crate::command::{ClusterCommand, MoveCommand};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::cluster::VolumeEntryRow;
 use crate::tables::moves::MoveRow;
 use crate::tables::snapshot::SnapshotRow;
@@ -24,7 +25,6 @@ use crate::txn::Txn;
 use holdfast_types::pool::DEFAULT_POOL;
 use holdfast_types::{InjectedBug, PoolId, SessionId, SetId, VolumeId};
 use holdfast_wire::deletion::INLINE_LABEL;
-use holdfast_wire::level::Feature;
 use holdfast_wire::lineage::{SNAPSHOT_LABEL, VOLUME_LABEL, first_volume_id};
 use holdfast_wire::metadata::Response;
 use holdfast_wire::moves::{
@@ -238,7 +238,7 @@ fn switch(
     cluster.fence(txn, context, &backups);
     end_attempt(cluster, txn, context, volume);
     cluster.moves.remove(txn, volume);
-    let keeps_old = cluster.level().has(Feature::RetiredVolumes);
+    let keeps_old = Revision::RetiredVolumes.holds_at(cluster.level());
     let places = if keeps_old { places_so_far(cluster, volume) } else { FormerPlaces::default() };
     if keeps_old {
         retired::hide_snapshots(cluster, txn, volume, copy);

@@ -12,7 +12,6 @@ use crate::command::{ClusterCommand, SetCommand};
 use crate::tables::cluster::NodeRow;
 use holdfast_types::{GroupRange, MemberId, PoolId, SetId};
 use holdfast_wire::admin::StoragePlace;
-use holdfast_wire::level::Feature;
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::pools::Placement;
@@ -39,10 +38,10 @@ pub(crate) fn create_volume(
     let pool = placement.named_pool().map_or(Ok(Pool::DEFAULT), |name| find_pool(machine, name))?;
     let usual = machine.settings.replicas;
     let set = SetId::with(machine.number_for(pool)?, placement.replicas.unwrap_or(usual), usual);
-    let (range, views) = match machine.level().require(Feature::ReplicaCounts) {
-        Ok(()) => groups(live, pool, set)?,
-        Err(_) if set == SetId::DEFAULT => (machine.formed(), Vec::new()),
-        Err(error) => return Err(error.into()),
+    let (range, views) = match machine.groups.is_empty() {
+        // `apply` refuses the volume.
+        true => (machine.formed(), Vec::new()),
+        false => groups(live, pool, set)?,
     };
     let NewVolume { limits, open, .. } = new;
     let name = new.name.to_owned();
@@ -59,7 +58,6 @@ pub(crate) fn create_volume(
 
 /// The pool that a user names for a new volume.
 fn find_pool<'a>(machine: &Cluster, name: &'a str) -> Result<Pool<'a>, MetadataError> {
-    machine.level().require(Feature::Pools)?;
     if machine.due_renaming().is_some() {
         return Err(MetadataError::Unavailable { reason: "a pool is getting its name; try again".into() });
     }
@@ -135,7 +133,7 @@ pub(super) fn tend_vacant(live: Liveness<'_>) -> Option<ClusterCommand> {
         return Some(ClusterCommand::Sets(SetCommand::Restart { views }));
     }
     let is_short = |set: &SetId| !vacant.contains(set) && sets::can_refill(machine, *set);
-    if let Some(set) = machine.groups.sets().find(is_short).filter(|_| machine.level().has(Feature::Refills)) {
+    if let Some(set) = machine.groups.sets().find(is_short) {
         return Some(ClusterCommand::Sets(SetCommand::Refill { set }));
     }
     let departing = if vacant.is_empty() { BTreeSet::new() } else { machine.departing_disks() };

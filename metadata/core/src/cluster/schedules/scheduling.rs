@@ -21,7 +21,6 @@ use holdfast_types::VolumeId;
 use holdfast_types::checksum::crc32;
 use holdfast_wire::codec;
 use holdfast_wire::credential::{CredentialId, CredentialState};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::rival::{FORK_LABEL, NEWER_LABEL, Rival};
 use holdfast_wire::schedule::{Rules, Schedule, TARGET_LABEL};
@@ -163,7 +162,7 @@ pub(crate) fn has_tasks(machine: &Cluster) -> bool {
 pub(crate) fn is_due(cx: &ClusterContext<'_>) -> bool {
     let machine = &cx.replica.machine;
     let period = LOOK_TICKS * (1 + machine.volumes.len() / VOLUMES_PER_LOOK) as u64;
-    cx.clock.ticks().is_multiple_of(period) && machine.level().has(Feature::Schedules)
+    cx.clock.ticks().is_multiple_of(period)
 }
 
 /// The leader's next command, if there is one.

@@ -8,7 +8,6 @@ use crate::replica::Replica;
 use crate::replica::members::Wanted;
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::ServerPlace;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::MetadataError;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -110,7 +109,6 @@ fn voters_beside(cluster: &Replica<Cluster>, server: ServerId) -> Vec<ServerId> 
 /// cannot change its members.
 pub(crate) fn abandonment(cluster: &Replica<Cluster>, server: ServerId) -> Result<ClusterCommand, MetadataError> {
     let machine = &cluster.machine;
-    machine.level().require(Feature::AbandonedShards)?;
     let shard = machine.shard_of(server);
     // A leaving server votes until the others have agreed that it has left.
     let voters = machine.servers_of(shard).filter(|(_, row)| !matches!(row.place, ServerPlace::Joining { .. }));

@@ -5,18 +5,18 @@
 use crate::cluster::Cluster;
 use crate::cluster::map::deltas::Change;
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::loss;
 use crate::txn::Txn;
 use holdfast_types::{SetId, VolumeId};
 use holdfast_wire::branches::{BRANCHES_LABEL, Branches, Breaks, Cause, DESCENT_LABEL, Descent, Moment};
-use holdfast_wire::level::Feature;
 use holdfast_wire::standby::Point;
 use holdfast_wire::volume::Labels;
 use std::collections::BTreeSet;
 
 /// Splits labels into those that a user may set, and those of the history.
 pub(crate) fn split(cluster: &Cluster, labels: &Labels) -> (Labels, Labels) {
-    let is_guarded = cluster.level().has(Feature::Branches);
+    let is_guarded = Revision::Branches.holds_at(cluster.level());
     labels.clone().into_iter().partition(|(name, _)| !is_guarded || (name != BRANCHES_LABEL && name != DESCENT_LABEL))
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn after_data_loss(cluster: &mut Cluster, txn: &mut Txn<'_>, context:
 fn record(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, change: impl FnOnce(&mut Breaks)) {
     let mut breaks = cluster.breaks.clone();
     change(&mut breaks);
-    if breaks == cluster.breaks || !cluster.level().has(Feature::Branches) {
+    if breaks == cluster.breaks || !Revision::Branches.holds_at(cluster.level()) {
         return;
     }
     breaks.replaced.retain(|volume, _| cluster.volume_or_deleted(*volume).is_some());
@@ -83,7 +83,7 @@ fn now(cluster: &Cluster, context: &Context<'_>) -> Moment {
 }
 
 fn relabel(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId, change: impl FnOnce(&mut Labels)) {
-    if !cluster.level().has(Feature::Branches) {
+    if !Revision::Branches.holds_at(cluster.level()) {
         return;
     }
     match cluster.volumes.get(&volume).cloned() {

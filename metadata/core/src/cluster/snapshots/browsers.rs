@@ -8,13 +8,13 @@ use crate::cluster::Cluster;
 use crate::cluster::parameters::NewSession;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::cluster::LiveRow;
 use crate::txn::Txn;
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::browsing::{self, BROWSERS_MAX, Browse, DIRECTORY, ShownSnapshot};
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::end_reason::EndReason;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::snapshot::Snapshot;
 use holdfast_wire::standby;
@@ -26,7 +26,7 @@ const SESSIONS_MAX: usize = 2 * BROWSERS_MAX;
 impl Cluster {
     /// The parent of a session, if that is a browser.
     pub(crate) fn parent_of(&self, row: &LiveRow) -> Option<SessionId> {
-        browsing::parent_of(&row.client.instance).filter(|_| self.level().has(Feature::Browsing))
+        browsing::parent_of(&row.client.instance).filter(|_| Revision::Browsing.holds_at(self.level()))
     }
 
     /// The volume of a session's parent, if it is a browser.
@@ -43,7 +43,7 @@ impl Cluster {
 }
 
 fn is_on(cluster: &Cluster, volume: VolumeId) -> bool {
-    cluster.level().has(Feature::Browsing)
+    Revision::Browsing.holds_at(cluster.level())
         && cluster.volumes.get(&volume).is_some_and(|row| browsing::is_on(&row.labels))
 }
 

@@ -23,12 +23,12 @@ use super::parameters::NewVolume;
 use crate::command::SnapshotCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::cluster::VolumeEntryRow;
 use crate::tables::snapshot::SnapshotRow;
 use crate::txn::Txn;
 use holdfast_types::{MapVersion, SessionId, SnapshotNumber, Timestamp, VolumeId};
 use holdfast_wire::family::{Family, FamilyFull};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::places::FormerPlaces;
@@ -119,7 +119,7 @@ impl Sealed {
             open: record.open,
             labels: cluster.with_lineage(&new.labels, labels),
         };
-        if cluster.level().has(Feature::RetiredVolumes) {
+        if Revision::RetiredVolumes.holds_at(cluster.level()) {
             FormerPlaces::of(labels).write(&mut snapshot.labels);
         }
         attempts::may_take(cluster, &snapshot)?;

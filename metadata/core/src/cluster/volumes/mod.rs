@@ -14,11 +14,11 @@ use super::{Cluster, attempts, moves};
 use crate::command::Purge;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::cluster::{self as rows, VolumeEntryRow};
 use crate::txn::Txn;
 use holdfast_types::{GroupRange, ShardId, SnapshotNumber, VolumeId};
 use holdfast_wire::deletion::{INLINE_LABEL, NAME_LABEL};
-use holdfast_wire::level::Feature;
 use holdfast_wire::lineage;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::open::{OPEN_WAIT_MAX, OpenPolicy};
@@ -111,7 +111,7 @@ impl Cluster {
 
     /// The labels to store for those that a user has given, on or for the volume that has the labels `of`.
     pub(super) fn with_lineage(&self, given: &Labels, of: &Labels) -> Labels {
-        if self.level().has(Feature::Moves) { lineage::inherit(given, of) } else { given.clone() }
+        if Revision::Moves.holds_at(self.level()) { lineage::inherit(given, of) } else { given.clone() }
     }
 
     pub(super) fn new_record(&self, id: VolumeId, name: &str, limits: Limits, open: OpenPolicy) -> VolumeRecord {
@@ -234,7 +234,7 @@ impl Cluster {
 
     /// Whether a volume would keep its data if it were deleted now.
     pub(crate) fn is_retained(&self, entry: &VolumeEntryRow) -> bool {
-        self.level().has(Feature::RetainedVolumes)
+        Revision::RetainedVolumes.holds_at(self.level())
             && self.deleted.retention().seconds > 0
             && !entry.labels.contains_key(INLINE_LABEL)
     }

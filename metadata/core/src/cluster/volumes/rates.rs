@@ -2,14 +2,13 @@
 
 use crate::cluster::Cluster;
 use holdfast_types::VolumeId;
-use holdfast_wire::level::Feature;
 use holdfast_wire::rate_cap::{VOLUMES_IN_USE_MAX, VolumeRates, VolumesInUse};
 use holdfast_wire::rates::Rates;
 
 impl Cluster {
-    /// The limits that are in force for a volume. An earlier release stores any labels, and does not act on them.
+    /// The limits that are in force for a volume.
     pub(crate) fn rates(&self, volume: VolumeId) -> Rates {
-        let entry = self.volumes.get(&volume).filter(|_| self.level().has(Feature::RateLimits));
+        let entry = self.volumes.get(&volume);
         entry.and_then(|entry| Rates::of(&entry.labels).ok()).unwrap_or_default()
     }
 

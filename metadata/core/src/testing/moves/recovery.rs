@@ -75,17 +75,6 @@ fn a_backup_from_before_a_move_restores_the_volume_and_its_snapshots_whatever_th
 }
 
 #[test]
-fn a_switch_at_level_3_does_what_release_0_3_does() {
-    let mut world = formed_with(Build::RELEASE_0_3);
-    world.admin(Request::SetRetention { seconds: 0 }).unwrap();
-    take(&mut world, MAIN, &[]).unwrap();
-    move_main(&mut world);
-    assert_eq!(cluster(&world).families.get(MAIN), None);
-    let labels = facts(&world, "main").labels;
-    assert!(labels.keys().eq([VOLUME_LABEL]) && FormerPlaces::of(&labels).has_replicas(3), "{labels:?}");
-}
-
-#[test]
 fn the_old_volume_outlasts_its_retention_until_a_backup_that_began_after_the_move_has_succeeded() {
     let mut world = with_deleted_neighbour();
     schedule_metadata_backups(&mut world);

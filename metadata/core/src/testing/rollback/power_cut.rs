@@ -4,7 +4,6 @@ use super::{ROOT, VOLUMES};
 use crate::api::{Config, Input, RESUME_AFTER, ticks};
 use crate::testing::World;
 use holdfast_types::{ServerId, SessionId, ShardId};
-use holdfast_wire::build::Build;
 use holdfast_wire::history::Trust;
 use holdfast_wire::namespace::NewNode;
 use std::time::Duration;
@@ -167,14 +166,9 @@ fn a_copied_directory_keeps_both_survivors_waiting() {
 }
 
 #[test]
-fn no_majority_resumes_if_forbidden_or_below_level_3() {
+fn no_majority_resumes_if_forbidden() {
     let (mut world, _) = cluster(3, |config| config.resume_after = None);
     world.cut_power(&[3]);
     world.run(ticks(RESUME_AFTER));
     assert!(world.waits(1).contains("`resume-after` is \"never\""));
-
-    let (mut world, _) = cluster(3, |config| config.build = Build::RELEASE_0_2);
-    assert!(world.storage.values().all(|node| node.watermark.is_none()));
-    world.cut_power(&[3]);
-    assert!(world.waits(1).contains("below feature level 3"));
 }

@@ -8,6 +8,7 @@ use super::rows::remove_if_present;
 use super::watch::{Watch, is_watched, volume_lease_ended};
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
+use crate::revisions::Revision;
 use crate::tables::absence::{self, AbsenceRow, NumberRow, UncommittedRow};
 use crate::tables::answer::{self, AnswerRow, AnswersRow};
 use crate::tables::session::SessionRow;
@@ -42,11 +43,12 @@ pub(crate) fn ended(
     }
     // The next attempt redoes its work, and the moved or promoted volume must not wait for a dead writer.
     let level = txn.level()?;
-    let is_outside_writer = OutsideWriter::of(&row.client).is_some_and(|writer| level.has(writer.confined_from()));
-    if reason.is_silence() && level.has(Feature::Resume) && !is_outside_writer {
+    let is_outside_writer =
+        OutsideWriter::of(&row.client).is_some_and(|writer| Revision::confining(writer).holds_at(level));
+    if reason.is_silence() && Revision::Resume.holds_at(level) && !is_outside_writer {
         begin_absence(txn, context, session, row)?;
         // A session that has expired has had its files for a day already.
-        if *reason != EndReason::Expired && level.has(Feature::Footprints) {
+        if *reason != EndReason::Expired && Revision::Footprints.holds_at(level) {
             kept::keep(txn, context, row.volume, session)?;
         }
         // The mount that a host has replaced returns only if that host was a clone.
@@ -136,7 +138,7 @@ fn begin_absence(txn: &mut Txn<'_>, context: &Context<'_>, session: SessionId, r
         resumed: None,
     };
     txn.put(absence::key(session), &absent);
-    if txn.level()?.has(Feature::Replay) {
+    if Revision::Replay.holds_at(txn.level()?) {
         let batches = applied_batches(txn, session)?;
         let since = earlier.map_or(since, |earlier| earlier.since);
         let held_writable = holds_writable(txn, session, row)?;
@@ -162,8 +164,8 @@ fn applied_batches(txn: &Txn<'_>, session: SessionId) -> Applied<Vec<Sequence>> 
         let answer: AnswerRow = decode(&key, &value)?;
         let is_listed = match answer.result {
             Ok(Outcome::AsyncOps { .. }) => true,
-            Ok(Outcome::Attributes { .. }) => txn.level()?.has(Feature::Footprints),
-            Ok(Outcome::SizesCommitted(_)) => txn.level()?.has(Feature::Takings),
+            Ok(Outcome::Attributes { .. }) => Revision::Footprints.holds_at(txn.level()?),
+            Ok(Outcome::SizesCommitted(_)) => Revision::Takings.holds_at(txn.level()?),
             _ => false,
         };
         if is_listed {
@@ -177,7 +179,7 @@ fn applied_batches(txn: &Txn<'_>, session: SessionId) -> Applied<Vec<Sequence>> 
 pub(super) fn resumed(txn: &mut Txn<'_>, claim: &Claim, session: SessionId, at: LogIndex) -> Applied<()> {
     let key = absence::key(claim.previous);
     let absent: AbsenceRow = txn.get(&key)?.ok_or_else(|| Fail::Broken("a checked absence is missing".into()))?;
-    if txn.level()?.has(Feature::Replay) && !claim.buffered.is_empty() {
+    if Revision::Replay.holds_at(txn.level()?) && !claim.buffered.is_empty() {
         AwaitedReplay::begin(txn, session, claim.previous);
     } else {
         Watch::remove_absence(txn, &absent)?;

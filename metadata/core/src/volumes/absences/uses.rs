@@ -5,13 +5,13 @@ use super::watch::{Watch, is_watched, record};
 use crate::error::Applied;
 use crate::machine::Context;
 use crate::ops::find_inode;
+use crate::revisions::Revision;
 use crate::tables::session::SessionRow;
 use crate::tables::{inode, mark, number_at};
 use crate::txn::Txn;
 use crate::volumes::traces;
 use holdfast_types::{InodeId, SessionId, VolumeId};
 use holdfast_wire::lease::{FileLease, FileUse};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Response;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome};
 use holdfast_wire::open::Access;
@@ -27,7 +27,7 @@ pub(crate) fn mutated(
     mutation: &Mutation,
     outcome: &Outcome,
 ) -> Applied<()> {
-    let has_footprints = txn.level()?.has(Feature::Footprints);
+    let has_footprints = Revision::Footprints.holds_at(txn.level()?);
     if has_footprints {
         traces::mutated(txn, context.index, session, volume, mutation)?;
     }
@@ -49,7 +49,7 @@ pub(crate) fn mutated(
                 let opener = txn.get_raw(&mark::opener(volume, *inode, session))?;
                 let is_delegated = opener.is_some_and(|value| mark::delegated_since(&value).is_some());
                 // Below that level, nothing announces the writes that may follow.
-                if is_delegated || !txn.level()?.has(Feature::Takings) {
+                if is_delegated || !Revision::Takings.holds_at(txn.level()?) {
                     uses.push((*inode, Use::Write));
                 }
             }

@@ -185,10 +185,6 @@ fn admit(
     session: SessionId,
     query: impl FnOnce() -> Query,
 ) -> Option<VolumeId> {
-    if let Err(error) = cx.require_for_mount(Feature::ChangeFeeds) {
-        cx.refuse(waiter.asker, error);
-        return None;
-    }
     if cx.session_state(session).is_err() {
         // The refusal ends the mount. A deposed leader lacks the sessions that its successor has admitted.
         cx.read(ReadFor::Query(waiter, session, query()));

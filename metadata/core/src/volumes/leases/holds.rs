@@ -14,25 +14,19 @@ use crate::ops::{find_inode, policy};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::mark;
 use crate::volumes::takings::act_of_commit;
-use holdfast_types::{InjectedBug, InodeId, SessionId, VolumeId};
+use holdfast_types::{InjectedBug, InodeId, SessionId};
 use holdfast_wire::lease::FileUse;
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, Mutation, RenameMode};
 use holdfast_wire::open::OpenRule;
 
-/// The session's volume, if its changes may have to be taken from others.
-pub(super) fn shared_volume(view: &View<'_>, session: SessionId) -> Option<VolumeId> {
-    view.shared_volume_of(session).filter(|_| view.machine().level().has(Feature::Takings))
-}
-
 /// The files that a mutation changes, other than by asynchronous operations and batches, which need write leases.
 pub(super) fn taken_by(view: &View<'_>, request: &MutationRequest) -> Vec<Take> {
     let taker = request.session;
-    let Some((volume, mutation)) = shared_volume(view, taker).zip(request.mutation()) else { return Vec::new() };
+    let Some((volume, mutation)) = view.shared_volume_of(taker).zip(request.mutation()) else { return Vec::new() };
     let take = |inode: InodeId, effect| Take { taker, place: Place { volume, inode }, effect };
     let bytes = |inode: &InodeId, act| vec![take(*inode, Effect::Bytes(act))];
     match mutation {
-        // An old mount does not say which of its reservations are for appends.
         Mutation::Reserve { inode, .. } | Mutation::Count { inode, .. } if request.sender == Sender::Asks => {
             bytes(inode, Act::Change)
         }
@@ -61,7 +55,6 @@ pub(super) fn taken_by(view: &View<'_>, request: &MutationRequest) -> Vec<Take> 
                 let effect = match used {
                     Use::Unlink if is_refused_target(mutation, target) => return None,
                     Use::Change | Use::Unlink | Use::RemoveDirectory => Effect::Inode,
-                    Use::OpenForWriting if request.sender == Sender::Old => Effect::OldOpen,
                     _ => return None,
                 };
                 Some(take(view.resolve(volume, target)?, effect))

@@ -12,7 +12,6 @@ use super::view::View;
 use crate::api::ticks;
 use crate::tables::volume::{self, VolumeRow};
 use holdfast_types::{LogIndex, SessionId, Timestamp, VolumeId};
-use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -59,9 +58,7 @@ impl Lapses {
 
     /// Records that a session's read leases have lapsed.
     pub(super) fn note(&mut self, view: &View<'_>, session: SessionId) {
-        if let Some(volume) = view.shared_volume_of(session)
-            && view.machine().level().has(Feature::Footprints)
-        {
+        if let Some(volume) = view.shared_volume_of(session) {
             let lapses = self.volumes.entry(volume).or_default();
             lapses.sessions.insert(session, None);
             lapses.newest = view.replica.applied_index();

@@ -36,7 +36,6 @@ use holdfast_types::{FileName, InjectedBug, InodeId, Instant, LogIndex, SessionI
 use holdfast_wire::admin::Holding;
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::{Grant, Leased, Recall, Release, Rights, Scope};
-use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
@@ -296,15 +295,12 @@ impl LeaseManager {
     }
 
     /// Notes the queries that decide which leases are worth granting.
-    pub(crate) fn note_query(&mut self, view: &View<'_>, session: SessionId, query: &Query, speaks: Level) {
+    pub(crate) fn note_query(&mut self, view: &View<'_>, session: SessionId, query: &Query) {
         let Some(volume) = view.volume_of(session) else { return };
         if let Query::Lookup { parent: inode, .. } | Query::GetAttributes { inode } = *query {
             self.cooldowns.on_request(session, Place { volume, inode });
         }
-        // A mount that does not send `Reread` asks for the attributes after each read, so any such query may be one.
-        let names_rereads = speaks.min(view.machine().level()).has(Feature::Rereads);
-        if let Query::GetAttributes { inode } | Query::Reread { inode } = *query
-            && (matches!(query, Query::Reread { .. }) || !names_rereads)
+        if let Query::Reread { inode } = *query
             && view.machine().has_other_writer(session, volume, inode)
         {
             self.turns.on_reread(Place { volume, inode }, view.now);
@@ -838,7 +834,7 @@ fn may_hide_durable_changes(view: &View<'_>, place: Place, lease: Lease) -> bool
         view.read(|txn| find_inode(txn, place.volume, place.inode))
             .is_ok_and(|row| row.size == 0 && row.bound_of(lease.session) > 0)
     };
-    lease.rights.has(Rights::CHANGE) || (view.machine().level().has(Feature::SizedCloses) && may_have_content())
+    lease.rights.has(Rights::CHANGE) || may_have_content()
 }
 
 /// Whether an open will be refused whatever the holder does, so that it need not disturb the holder.

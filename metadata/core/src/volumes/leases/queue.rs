@@ -8,7 +8,6 @@ use crate::replies::Waiter;
 use holdfast_types::{InodeId, Instant, Sequence, SessionId};
 use holdfast_wire::admin::Holding;
 use holdfast_wire::guard::Guard;
-use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::namespace::{Mutation, Query};
 use std::collections::BTreeMap;
 
@@ -39,17 +38,14 @@ pub(crate) enum Sender {
     Asks,
     /// It does, and this is a reservation for appends.
     Appends,
-    /// The mount is of a release that overwrites without asking, and marks no appends.
-    Old,
 }
 
 impl Sender {
-    /// Separates what the log gets from the rest, for a mount that speaks this level.
-    pub(crate) fn of(mutation: Mutation, speaks: Level) -> (Mutation, Self) {
+    /// Separates what the log gets from the rest.
+    pub(crate) fn of(mutation: Mutation) -> (Mutation, Self) {
         match mutation {
             Mutation::ReserveAppend { inode, end } => (Mutation::reserve(inode, end), Self::Appends),
-            mutation if speaks.has(Feature::Takings) => (mutation, Self::Asks),
-            mutation => (mutation, Self::Old),
+            mutation => (mutation, Self::Asks),
         }
     }
 }

@@ -103,7 +103,7 @@ impl TakingArbiter<'_> {
         if !news.is_empty() {
             out.push(Decision::LogTakings(news));
         }
-        let Some(volume) = holds::shared_volume(self.view, request.session) else { return };
+        let Some(volume) = self.view.shared_volume_of(request.session) else { return };
         match request.mutation() {
             Some(&Mutation::Close { inode, .. }) => self.takings.on_close(request.session, Place { volume, inode }),
             Some(&Mutation::SetLock { inode, lock }) if lock.kind.is_some() => {
@@ -119,7 +119,7 @@ impl TakingArbiter<'_> {
             return Permit::Wait;
         }
         // The holder of the volume lease commits its changes before any mount can resume.
-        let Some(volume) = holds::shared_volume(self.view, taker) else { return Permit::Now };
+        let Some(volume) = self.view.shared_volume_of(taker) else { return Permit::Now };
         let take = Take { taker, place: Place { volume, inode }, effect: Effect::Bytes(Act::Change) };
         if !self.is_free(take, &self.holders(take), out) {
             return Permit::Wait;

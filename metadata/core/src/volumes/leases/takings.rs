@@ -29,8 +29,6 @@ pub(crate) enum Effect {
     Bytes(Act),
     /// It changes a name or an attribute, or truncates.
     Inode,
-    /// It opens the file for writing, and its mount is too old to ask before it overwrites.
-    OldOpen,
     /// It replays changes that were acknowledged before a fence.
     Replay,
 }
@@ -42,7 +40,6 @@ impl Effect {
         match self {
             Self::Bytes(act) => Some(act),
             Self::Inode => Some(Act::Change),
-            Self::OldOpen => Some(Act::Extend),
             Self::Replay => None,
         }
     }
@@ -129,7 +126,6 @@ impl Takings {
         let act = match effect {
             Effect::Bytes(act) => act,
             Effect::Inode | Effect::Replay => return self.end_where(place, |_, holder| holder == taker),
-            Effect::OldOpen => return,
         };
         for holder in heard {
             self.leaves.insert((place, taker, holder), Leave::Taken { has_appended: false });

@@ -80,9 +80,7 @@ pub(super) fn decline(request: &mut MutationRequest) {
         Mutation::TakeTurn { end: None, .. } | Mutation::TakeFile { .. } => Mutation::Acquire { inodes: Vec::new() },
         _ => return,
     };
-    if request.sender == Sender::Asks {
-        request.sender = Sender::Appends;
-    }
+    request.sender = Sender::Appends;
 }
 
 /// Takes the right to buffer overwrites out of a `TakeFile`, so that its grant restarts no read.

@@ -25,7 +25,6 @@ use holdfast_types::{ChunkKey, GroupId, InodeId, SetId, SnapshotNumber as Layer,
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::group::KeyRange;
 use holdfast_wire::inventory::{Listing, StoredVersion};
-use holdfast_wire::level::Feature;
 use holdfast_wire::loss::Marks;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -162,7 +161,7 @@ impl Walk {
             let comparison = Comparison::new(cx, txn, family, self.groups.keys().copied().collect())?;
             if self.page.is_empty() {
                 self.fill_page(txn)?;
-                if let Some(command) = self.commitment(cx, txn, &comparison)? {
+                if let Some(command) = self.commitment(txn, &comparison)? {
                     return Ok(Some(Step::Propose(command)));
                 }
             }
@@ -222,18 +221,11 @@ impl Walk {
     }
 
     /// The command that must be applied before the page's chunks change.
-    fn commitment(
-        &self,
-        cx: &VolumesContext<'_>,
-        txn: &Txn<'_>,
-        comparison: &Comparison<'_>,
-    ) -> Applied<Option<VolumesCommand>> {
+    fn commitment(&self, txn: &Txn<'_>, comparison: &Comparison<'_>) -> Applied<Option<VolumesCommand>> {
         let (mut files, mut leftovers) = (Vec::new(), Vec::new());
         for (inode, stored) in self.page.iter().filter(|(_, stored)| !stored.is_empty()) {
             leftovers.extend(comparison.leftovers(txn, stored)?);
-            if cx.volumes.machine.level().has(Feature::LateComparisons) {
-                files.extend(comparison.grown(txn, *inode, stored)?);
-            }
+            files.extend(comparison.grown(txn, *inode, stored)?);
         }
         let rest = match files.is_empty() {
             true if leftovers.is_empty() => return Ok(None),

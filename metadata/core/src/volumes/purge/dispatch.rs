@@ -88,7 +88,7 @@ impl Dispatcher {
     pub(super) fn send(&mut self, cx: &mut VolumesContext<'_>, jobs: &BTreeMap<Target, Job>, is_burst: bool) {
         self.deferred.retain(|_, until| cx.ticks < *until);
         let mut chosen = self.choose(cx, jobs, is_burst);
-        if is_burst && !chosen.is_empty() && cx.level().has(Feature::PurgeBatches) {
+        if is_burst && !chosen.is_empty() {
             self.add_purges(jobs, &mut chosen);
         }
         for (group, batch) in chosen {

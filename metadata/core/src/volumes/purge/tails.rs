@@ -20,7 +20,6 @@ use crate::volumes::pending::Work;
 use holdfast_types::{ChunkIndex, GroupId, SetId};
 use holdfast_wire::blocks::whole_blocks;
 use holdfast_wire::chunk::ByteRange;
-use holdfast_wire::level::Feature;
 use holdfast_wire::loss::Marks;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,7 +87,7 @@ impl Tails {
 
     /// Brings the rows up to date, except in the sets that have unanswered marks.
     pub(super) fn save(&mut self, cx: &mut VolumesContext<'_>, is_busy: &dyn Fn(SetId) -> bool) {
-        if cx.pending.is_busy(Work::Tails) || !cx.volumes.machine.level().has(Feature::GivenUpBlocks) {
+        if cx.pending.is_busy(Work::Tails) {
             return;
         }
         let due = self.unsaved.iter().copied().filter(|(_, content)| !is_busy(SetId::of(content.family)));

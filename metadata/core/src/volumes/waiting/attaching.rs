@@ -35,9 +35,7 @@ use holdfast_store::Batch;
 use holdfast_types::{Instant, SessionId, VolumeId, check};
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError};
-use holdfast_wire::resume::Resume;
 use std::time::Duration;
 
 /// How long a newcomer waits for a live session that excludes it, because umount(8) returns before the mount has
@@ -195,19 +193,6 @@ impl Newcomers {
                 let reason = "leadership was lost before the session was attached".into();
                 cx.refuse(asker, MetadataError::Unavailable { reason });
             }
-        }
-    }
-
-    pub(super) fn resume_request(
-        &mut self,
-        cx: &mut VolumesContext<'_>,
-        waiter: Waiter,
-        session: SessionId,
-        resume: Box<Resume>,
-    ) {
-        match cx.require_for_mount(Feature::Resume) {
-            Ok(()) => self.attach_request(cx, waiter, session, VolumesCommand::Resume { session, resume }),
-            Err(error) => cx.refuse(waiter.asker, error),
         }
     }
 
