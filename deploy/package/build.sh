@@ -38,11 +38,6 @@ for part in . guide operations reference design; do
     find "$repository/docs/$part" -maxdepth 1 -type f -exec install -D -m 644 -t "$manual/$part" {} +
 done
 sed 's,](docs/,](,g' "$repository/CHANGELOG.md" >"$manual/CHANGELOG.md"
-# Alert rules and units of releases up to 0.3.0 link to these pages at the top, and operators keep copies of both.
-# A symbolic link would break the pages' own relative links.
-for page in operations/runbooks.md guide/docker.md; do
-    sed -E "s,\]\(([^#):][^):]*)\),](${page%/*}/\1),g" "$manual/$page" >"$manual/${page#*/}"
-done
 install -D -m 644 -t "$manual/examples" "$repository"/deploy/systemd/*.mount "$repository"/deploy/monitoring/*
 install -m 644 "$repository/LICENSE" "$manual/copyright"
 

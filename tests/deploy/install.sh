@@ -30,14 +30,6 @@ completed=$(bash -c '. /usr/share/bash-completion/completions/holdfast
     COMP_WORDS=(holdfast admin fen) COMP_CWORD=2; _holdfast holdfast fen admin; echo "${COMPREPLY[@]}"')
 test "$completed" = fence
 
-# The links in the alert rules and units of earlier releases still lead to their sections.
-while IFS='#' read -r page section; do
-    test -s "$page"
-    if [ -n "$section" ]; then
-        sed -n 's/^### //p' "$page" | tr -d "'" | tr ' ' - | grep -ix "$section"
-    fi
-done <"$(dirname "$0")/released_links.txt"
-
 # The tarball has the same tree.
 mkdir "$folder/unpacked"
 dpkg-deb --extract "$deb" "$folder/deb"
