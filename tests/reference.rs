@@ -101,8 +101,7 @@ fn page() -> String {
          Files, flags, mount options and plugin parameters share these spellings.\n\n\
          | value | examples | rule |\n| --- | --- | --- |\n\
          | size | `4096`, `10G`, `10Gi`, `1.5 TiB`, `10 GB` | A bare number is bytes. `G`, `Gi` and `GiB` are powers of 1024, `GB` of 1000. Case does not matter. |\n\
-         | duration | `30`, `250 ms`, `10m`, `1h30m`, `7d` | A bare number is seconds. `m` is minutes, and `M` is refused. |\n\n\
-         Release 0.1.0 reads only forms such as `\"64 MiB\"` and `\"10 min\"` in files. Keep to them until an upgrade is finalized.\n\n",
+         | duration | `30`, `250 ms`, `10m`, `1h30m`, `7d` | A bare number is seconds. `m` is minutes, and `M` is refused. |\n\n",
     );
     page.push_str("## A metadata server: `config.toml`\n\n");
     table(&mut page, METADATA, "Config");

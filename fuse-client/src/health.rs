@@ -6,7 +6,7 @@ use crate::echo::EchoMetrics;
 use crate::refusals::Refusals;
 use holdfast_client::{Client, MountOptions};
 use holdfast_telemetry::http;
-use holdfast_telemetry::metrics::{Gauge, Registry};
+use holdfast_telemetry::metrics::Registry;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -23,10 +23,6 @@ pub(crate) struct MountHealth {
 
 impl MountHealth {
     pub fn new(options: &MountOptions, registry: &mut Registry) -> Self {
-        // Release 0.2.0 exports this metric.
-        let queues: Gauge = Gauge::default();
-        let help = "Always 0: a mount reads the kernel's requests from /dev/fuse";
-        registry.register("holdfast_client_io_uring_queues", help, queues);
         Callers::host().register(registry);
         let activity = Source {
             volume: options.volume.clone(),

@@ -71,8 +71,6 @@ pub struct Options {
     pub notify: Option<bool>,
     /// The mount is `fuseblk` if it can be, so that `sync` and `umount` wait.
     pub fuseblk: bool,
-    /// The option `io_uring` of release 0.2.0 was given. It has no effect.
-    pub io_uring: bool,
     /// No other mount of the volume is allowed while this one exists.
     pub exclusive: bool,
     /// Enables the kernel's write-back cache. Only for exclusive mounts.
@@ -142,7 +140,6 @@ impl Default for Options {
             strict_fence: false,
             notify: None,
             fuseblk: true,
-            io_uring: false,
             exclusive: false,
             writeback_cache: false,
             instance: None,
@@ -221,7 +218,6 @@ pub const KNOWN: &[&str] = &[
     "notify",
     "nonotify",
     "nofuseblk",
-    "io_uring",
     "exclusive",
     "noexclusive",
     "writeback_cache",
@@ -351,7 +347,8 @@ impl Options {
             ("strict_fence", None) => self.strict_fence = true,
             ("notify" | "nonotify", None) => self.notify = Some(name == "notify"),
             ("nofuseblk", None) => self.fuseblk = false,
-            ("io_uring", None) => self.io_uring = true,
+            // A running supervisor hands its first options to each new worker, and fstab may still have this one.
+            ("io_uring", None) => {}
             ("exclusive", None) => self.exclusive = true,
             ("noexclusive", None) => self.exclusive = false,
             ("writeback_cache", None) => {

@@ -119,9 +119,6 @@ async fn mount_or_go_on(
             }
         }
     }
-    if config.options.io_uring {
-        tracing::warn!("the mount option io_uring has no effect: this mount uses /dev/fuse");
-    }
     let point = config.mount_point.clone();
     apart(move || mount::prepare(&point)).await??;
     if let Some(directory) = config.options.disk_cache.clone() {

@@ -1,9 +1,7 @@
-//! What remains of FUSE over io_uring, which release 0.2.0 has: its option, its metric, and its running mounts.
+//! A new worker leaves a mount alone that release 0.2.0 has started with FUSE over io_uring.
 
 use holdfast_tests::command::holdfast;
-use holdfast_tests::metrics::{get, value};
-use holdfast_tests::process::field;
-use holdfast_tests::{Cluster, Options, can_mount};
+use holdfast_tests::{Cluster, Options};
 use rustix::fd::AsFd;
 use rustix::net::{
     AddressFamily, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
@@ -14,24 +12,6 @@ use std::process::Command;
 
 fn smallest() -> Options {
     Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() }
-}
-
-#[test]
-fn the_option_has_no_effect_and_the_log_says_so_once() {
-    if !can_mount("io_uring::the_option_has_no_effect_and_the_log_says_so_once", &[]) {
-        return;
-    }
-    let mut cluster = Cluster::start(&smallest()).expect("a cluster");
-    let mount = cluster.mount_on("client", "io_uring").expect("mounted");
-    let file = cluster.mounted(mount).path().join("file");
-    std::fs::write(&file, "data").expect("written");
-    assert_eq!(std::fs::read(&file).expect("read"), b"data");
-    let address = field(cluster.mounted(mount).ready_line(), "telemetry").expect("an address");
-    let metrics = get(address, "/metrics").expect("metrics");
-    assert_eq!(value(&metrics, "holdfast_client_io_uring_queues").expect("a value"), 0.0);
-    cluster.mounted(mount).unmount().expect("unmounts");
-    let log = cluster.mounted(mount).process().log();
-    assert_eq!(log.matches("io_uring has no effect").count(), 1, "{log}");
 }
 
 /// The test plays the supervisor of release 0.2.0, so it needs no kernel that offers the queues.

@@ -224,7 +224,7 @@ pub enum StorageCommand {
         #[arg(long)]
         accept_data_loss: bool,
     },
-    /// Take given-up blocks back from the disks that have returned with them. Needs feature level 5, except with --drop.
+    /// Take given-up blocks back from the disks that have returned with them.
     ///
     /// No later write, truncation or removal is undone. The bytes are as their disk last had them, so they may be
     /// outdated. Start every disk that still works first, because each block comes from the newest one.
@@ -252,7 +252,7 @@ pub enum MetadataCommand {
         id: u64,
         /// The HOST:PORT that the server will listen on (UDP).
         address: String,
-        /// The shard of volumes that it holds. A number that no server has yet adds that shard. Needs feature level 3.
+        /// The shard of volumes that it holds. A number that no server has yet adds that shard.
         #[arg(long, value_name = "N", default_value = "1", value_parser = holdfast_types::shards::parse_shard)]
         shard: holdfast_types::ShardId,
     },

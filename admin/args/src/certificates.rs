@@ -88,7 +88,7 @@ pub enum Joiner {
         id: u64,
         /// The HOST:PORT that the server will listen on (UDP).
         address: String,
-        /// The shard of volumes that it holds. A number that no server has yet adds that shard. Needs feature level 3.
+        /// The shard of volumes that it holds. A number that no server has yet adds that shard.
         #[arg(long, value_name = "N", default_value = "1", value_parser = holdfast_types::shards::parse_shard)]
         shard: holdfast_types::ShardId,
     },

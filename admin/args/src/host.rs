@@ -63,7 +63,7 @@ pub enum HostCommand {
     Remove(HostRemoval),
     /// On a voter: set the number of metadata shards. Each takes three hosts that have no metadata server yet.
     Shards {
-        /// The number of shards, from 1 to 8. More than one need feature level 3.
+        /// The number of shards, from 1 to 8.
         #[arg(value_parser = holdfast_types::shards::parse_shard)]
         count: holdfast_types::ShardId,
     },

@@ -39,7 +39,7 @@ pub enum SnapshotCommand {
     },
     /// Take a snapshot of up to 32 volumes at one instant, all or none. Each is an ordinary snapshot called NAME.
     ///
-    /// The volumes must be in one metadata shard. Needs feature level 5.
+    /// The volumes must be in one metadata shard.
     CreateGroup {
         /// Name of the snapshots.
         name: String,

@@ -136,7 +136,7 @@ pub struct NewVolume {
     #[command(flatten)]
     pub schedule: ScheduleArguments,
     /// Show the volume's snapshots in `.snapshots` at the root of each mount. Its users can then read what was removed
-    /// since, under the permissions of that time. Needs feature level 5.
+    /// since, under the permissions of that time.
     #[arg(long)]
     pub browse_snapshots: bool,
 }
@@ -183,7 +183,7 @@ pub enum VolumeCommand {
     /// Move a volume and its snapshots to another pool, number of replicas or metadata shard.
     ///
     /// Copies the volume while it is in use, and then waits until it is unmounted. New mounts wait for the last step,
-    /// and get the moved volume. If it is interrupted, run it again; it needs no options then. Needs feature level 3.
+    /// and get the moved volume. If it is interrupted, run it again; it needs no options then.
     Move(MoveArguments),
     /// Give an unmounted volume the contents of one of its snapshots. Later snapshots stay.
     Rollback(SnapshotName),
@@ -201,7 +201,7 @@ pub enum VolumeCommand {
     /// Show or hide a volume's snapshots in `.snapshots` at the root of each mount.
     ///
     /// Takes effect on running mounts within a second. The volume's users can then read what was removed since each
-    /// snapshot, under the permissions of that time. Needs feature level 5.
+    /// snapshot, under the permissions of that time.
     BrowseSnapshots {
         /// Name of the volume.
         name: String,

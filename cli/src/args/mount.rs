@@ -37,7 +37,6 @@ noflush_on_close             It does not. Default: flush_on_close only where syn
 strict_fence                 After 10 s of silence, any other host's change fences the mount for good. Default: off.
 notify, nonotify             Whether other hosts' changes raise inotify events. Default: notify, unless read-only.
 nofuseblk                    Mount as plain fuse.holdfast, which sync and umount may not wait for. Default: off.
-io_uring                     Accepted, and has no effect.
 exclusive, noexclusive       Whether to refuse other mounts of the volume. Default: noexclusive.
 writeback_cache              The kernel buffers writes too; implies exclusive. Default: off.
 instance=NAME, generation=N  Fence and take over from mounts of NAME with a lower generation. Default: no instance.

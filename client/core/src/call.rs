@@ -451,7 +451,7 @@ pub enum Call {
     StatVolume,
     /// Flushes everything, then ends the session. Later calls fail with `SessionOver`. Reply: `Done`.
     Unmount,
-    /// Reads without a lease, so other hosts' buffered changes may be missing. Needs feature level 5. Reply: `Attributes`
+    /// Reads without a lease, so other hosts' buffered changes may be missing. Reply: `Attributes`
     /// or `Directory`.
     Peek(holdfast_wire::changes::Peek),
 }

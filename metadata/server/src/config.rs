@@ -48,8 +48,8 @@ pub struct Config {
     /// s".
     #[serde(default = "default_out_after")]
     pub out_after: Span,
-    /// After a crash of all servers, a majority waits this long for the others and then resumes without them. Needs
-    /// feature level 3. Set it on every server. Default "30 s", at least "1 s".
+    /// After a crash of all servers, a majority waits this long for the others and then resumes without them.
+    /// Set it on every server. Default "30 s", at least "1 s".
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resume_after: Option<Delay>,
     /// The block cache of the tables. The server needs about 130 MiB more. Default "64 MiB", at least "1 MiB".

@@ -1,4 +1,4 @@
-//! Storage pools (docs/design/pools.md). Needs feature level 3.
+//! Storage pools (docs/design/pools.md).
 //!
 //! A storage node names the pool of each disk in a label. Every release stores a node's labels and puts them in the
 //! map, so the names need no new form of either.

@@ -1,5 +1,5 @@
 //! The changes of a volume, as the leader tells them to the mounts that have the option `notify`
-//! (docs/design/notify.md). Needs feature level 5.
+//! (docs/design/notify.md).
 //!
 //! ```text
 //! writer ──mutations, ReportWrites──▶ the leader's feed ──AwaitChanges──▶ subscriber

@@ -122,7 +122,7 @@ pub struct SetAttributes {
 }
 
 /// As the `mtime` of a size commit: the session has written nothing since its last commit, so the file keeps its time,
-/// which another host may have set. Linux never gives a file this time. It needs feature level 3.
+/// which another host may have set. Linux never gives a file this time.
 pub const MTIME_UNCHANGED: Timestamp = Timestamp { seconds: i64::MIN, nanos: 1 };
 
 /// A flag in [`SetAttributes::mode`]: both set-id bits are cleared from the file's current mode, and the rest stays. It
@@ -157,7 +157,7 @@ pub enum RenameMode {
     NoReplace,
     /// `RENAME_EXCHANGE`.
     Exchange,
-    /// `RENAME_WHITEOUT`: leaves a character device 0:0 with mode 0 under the old name. Needs feature level 2.
+    /// `RENAME_WHITEOUT`: leaves a character device 0:0 with mode 0 under the old name.
     Whiteout {
         /// False with `RENAME_NOREPLACE`.
         replace: bool,
@@ -167,7 +167,7 @@ pub enum RenameMode {
         gid: u32,
     },
     /// `Replace`, where the caller has found this directory at the target. Fails as
-    /// [`Mutation::RemoveFoundDirectory`] does. Needs feature level 3.
+    /// [`Mutation::RemoveFoundDirectory`] does.
     ReplaceFound(InodeId),
 }
 
@@ -299,7 +299,7 @@ pub enum Query {
         /// The session's kernel has the sizes that were announced up to this index.
         seen: LogIndex,
     },
-    /// Charges the volume's rate limits. Needs feature level 3. Answer: `Allowed`.
+    /// Charges the volume's rate limits. Answer: `Allowed`.
     Spent(crate::rates::Spent),
     // ---- feature level 4 ----
     /// Finds the files that no session can have written since their leases ended, and leases their data again.
@@ -1052,21 +1052,21 @@ pub enum Outcome {
     },
     /// The result of each part of a `CommitSizes`, in order.
     SizesCommitted(Vec<Result<Attributes, NamespaceError>>),
-    /// Of `AwaitGrowth`. Needs feature level 3.
+    /// Of `AwaitGrowth`.
     Grown(Growth),
-    /// Of `Regain`. Needs feature level 3.
+    /// Of `Regain`.
     Regained(crate::replay::Regained),
-    /// Of `Stage`. Needs feature level 3.
+    /// Of `Stage`.
     Staged {
         /// The generation to write to.
         generation: Generation,
     },
-    /// Of `TakeTurn`: the session has the lease. Needs feature level 3.
+    /// Of `TakeTurn`: the session has the lease.
     Turn {
         /// The attributes of the directory or file.
         attributes: Attributes,
     },
-    /// Of `Spent`. Needs feature level 3.
+    /// Of `Spent`.
     Allowed(crate::rates::Allowance),
     // ---- feature level 4 ----
     /// Of `RegainShared`.

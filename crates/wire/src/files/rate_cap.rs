@@ -1,4 +1,4 @@
-//! What one server lets one session do on a volume with rate limits. Needs feature level 3.
+//! What one server lets one session do on a volume with rate limits.
 //!
 //! Mounts keep to the limits by themselves ([`crate::rates`]). The rate cap stops one that does not, because it is old
 //! or modified. It leaves room for all that a mount may have buffered, so that it delays no flush of a mount that does.

@@ -1,4 +1,4 @@
-//! Resuming a mount under a new session, after its old one was ended for silence. Needs feature level 2.
+//! Resuming a mount under a new session, after its old one was ended for silence.
 //!
 //! The mount states what it held in a [`Claim`]. The metadata service admits it only if no other session has made a
 //! conflicting [`Use`] of that since the old session ended.

@@ -1,4 +1,4 @@
-//! How a resuming mount has used what it claims. Needs feature level 4.
+//! How a resuming mount has used what it claims.
 //!
 //! By a [`crate::resume::Claim`] alone, any change of a claimed inode keeps the mount out. A [`Footprint`] lets the
 //! metadata service tell a host that worked beside the mount from one that has replaced it. P4 in

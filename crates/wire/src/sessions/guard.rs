@@ -1,4 +1,4 @@
-//! Guards: what a session does with an open file that other hosts must not disturb. They need feature level 3.
+//! Guards: what a session does with an open file that other hosts must not disturb.
 //!
 //! | a session that | keeps other sessions from | error |
 //! | --- | --- | --- |

@@ -1,4 +1,4 @@
-//! Replaying what a mount had buffered when its session was ended for silence. Needs feature level 3.
+//! Replaying what a mount had buffered when its session was ended for silence.
 //!
 //! ```text
 //! Resume ──admitted──▶ Regain ──no other session has changed the inodes──▶ the mount commits under write leases

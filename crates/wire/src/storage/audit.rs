@@ -1,5 +1,5 @@
 //! How the leader of shard 0 learns what a volume really stores, and stops one that is far above its limit. These
-//! extensions travel in heartbeats and their answers. Needs feature level 3.
+//! extensions travel in heartbeats and their answers.
 
 use crate::extensions::{Extension, tag};
 use holdfast_types::{GroupId, MapVersion, VolumeId};

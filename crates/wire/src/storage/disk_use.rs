@@ -1,4 +1,4 @@
-//! Who uses a disk, as its node tells the primaries that write to it. Needs feature level 3.
+//! Who uses a disk, as its node tells the primaries that write to it.
 
 use holdfast_types::VolumeId;
 use serde::{Deserialize, Serialize};

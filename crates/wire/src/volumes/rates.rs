@@ -1,4 +1,4 @@
-//! Rate limits, which hold for the sum of a volume's mounts (docs/design/overview.md). Needs feature level 3.
+//! Rate limits, which hold for the sum of a volume's mounts (docs/design/overview.md).
 //!
 //! ```text
 //! mount                                               leader of the volume's shard
