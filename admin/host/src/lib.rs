@@ -20,7 +20,7 @@
 //! | `restore` | `holdfast host restore`, and the agent's part in it |
 //! | `findings` | what this host adds to `admin status` |
 //! | `membership` | the steps that those share, such as adding a disk or starting a metadata server |
-//! | `compat` | the code for hosts of earlier releases |
+//! | `migration` | the changes to a directory that an earlier release has written |
 //! | `caller`, `candidates` | the calls to the registrars, and to metadata servers that the cluster does not list yet |
 //! | `local` | this machine's files, addresses and services |
 //! | `protocol` | the registrar's messages |
@@ -35,20 +35,20 @@ mod agent;
 mod caller;
 mod candidates;
 mod commands;
-mod compat;
 mod findings;
 mod local;
 mod membership;
+mod migration;
 mod protocol;
 mod registrar;
 mod restore;
 mod rules;
 
 pub use candidates::Candidates;
-pub use compat::shared_credential::before_mount;
 pub use findings::{Habit, Managed, explain};
 pub use local::disk_key::of_host as disk_key_of;
 pub use local::paths::host_command;
+pub use migration::shared_credential::before_mount;
 pub use restore::{explain as explain_restore, run as restore};
 
 use anyhow::Result;
@@ -82,7 +82,7 @@ pub async fn run(
         HostCommand::Shards { count } => shards::run(&host_dir, count).await,
         HostCommand::List { .. } => unreachable!("`admin::hosts` lists the hosts"),
         HostCommand::Restore(_) => unreachable!("`restore` takes other callbacks"),
-        HostCommand::MendUnits => compat::old_drop_ins::mend(),
+        HostCommand::MendUnits => migration::old_drop_ins::mend(),
         HostCommand::Serve => agent::run(&host_dir).await,
     }?;
     Ok(ExitCode::SUCCESS)

@@ -3,7 +3,7 @@
 //! A shell passes [`Input`]s and the time to [`ClientCore`] and carries out the [`Effect`]s. The same core runs in
 //! `holdfast-client` and in the simulator. Imports run in one direction:
 //! ```text
-//! invariants ─▶ core ─▶ ops ─▶ recovery ─▶ namespace, file, lock, order ─▶ throttle ─▶ pause, rpc ─▶ compat
+//! invariants ─▶ core ─▶ ops ─▶ recovery ─▶ namespace, file, lock, order ─▶ throttle ─▶ pause, rpc ─▶ lease_messages
 //!      ─▶ lease ─▶ sink ─▶ journal, rate
 //! ```
 //! Invariants, beside those that [`invariants::check`] asserts:
@@ -26,12 +26,12 @@ pub mod invariants;
 pub mod payload;
 pub mod recovery_journal;
 
-mod compat;
 mod core;
 mod feed;
 mod file;
 mod journal;
 mod lease;
+mod lease_messages;
 mod lock;
 mod namespace;
 mod ops;

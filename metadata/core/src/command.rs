@@ -198,7 +198,7 @@ impl VolumesCommand {
     }
 }
 
-/// A step of a session's lease on its volume. The log has a command for each, and `compat/leases.rs` translates. The
+/// A step of a session's lease on its volume. The log has a command for each, and `lease_messages.rs` translates. The
 /// grants and releases of leases on inodes are part of mutations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseStep {

@@ -1,7 +1,4 @@
 //! What the previous release can read. The simulator checks that nothing else is written before an upgrade is finalized.
-//! The module `leases` translates the lease messages.
-
-pub(crate) mod leases;
 
 use crate::command::{
     ClusterCommand, Command, FamilyCommand, HostCommand, MoveCommand, Proposal, ScheduleCommand, ShardCommand,

@@ -37,6 +37,7 @@ pub mod health;
 mod history;
 pub mod inspect;
 pub mod invariants;
+mod lease_messages;
 mod leftovers;
 mod logical;
 mod long_polls;

@@ -17,9 +17,9 @@ mod keys;
 mod poll;
 mod retry;
 
-use crate::compat::old_drop_ins;
 use crate::local::host_dir::HostDir;
 use crate::local::services::Services;
+use crate::migration::old_drop_ins;
 use crate::{caller, registrar};
 use anyhow::{Context, Result};
 use holdfast_args::terminal::error::format_chain;

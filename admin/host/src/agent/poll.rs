@@ -3,11 +3,12 @@
 use super::copies;
 use super::retry::{PAUSE, PAUSE_LONG, PAUSE_SHORT, note};
 use crate::caller::Caller;
-use crate::compat::{roster_file, shared_credential};
 use crate::local::admin_keys;
 use crate::local::host_dir::{HostDir, Record};
+use crate::local::roster_file;
 use crate::local::services::{Service, Services};
 use crate::membership::{contact, credential, metadata_server, reconfigure, renumber};
+use crate::migration::shared_credential;
 use crate::protocol::PollResponse;
 use crate::restore;
 use anyhow::{Result, ensure};

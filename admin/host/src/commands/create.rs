@@ -2,8 +2,8 @@
 
 use crate::caller::Caller;
 use crate::commands::update;
-use crate::compat::roster_file;
 use crate::local::host_dir::{HostDir, Progress, Record};
+use crate::local::roster_file;
 use crate::local::services::Services;
 use crate::local::settings::ServerSettings;
 use crate::local::{address, disk_key, servers, updatedb};

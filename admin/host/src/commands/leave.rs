@@ -8,13 +8,14 @@
 
 use crate::caller::{self, Caller, Unanswered};
 use crate::commands::secrets;
-use crate::compat::{roster_file, shared_credential};
 use crate::local::host_dir::{self, HostDir, Progress, Record};
 use crate::local::paths::host_command;
+use crate::local::roster_file;
 use crate::local::services::{Service, Services};
 use crate::local::{mount_certificate, servers};
 use crate::membership::last_copy::{self, STRANDED};
 use crate::membership::{contact, start};
+use crate::migration::shared_credential;
 use crate::protocol::{PollResponse, Request};
 use crate::restore::Pending;
 use crate::rules::members;

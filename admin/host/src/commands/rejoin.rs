@@ -11,8 +11,8 @@
 
 use crate::caller::{self, Caller, Unanswered};
 use crate::commands::{leave, update};
-use crate::compat::roster_file;
 use crate::local::host_dir::{self, HostDir, Progress, Record};
+use crate::local::roster_file;
 use crate::local::services::{Service, Services};
 use crate::local::{address, mount_certificate, servers, settings};
 use crate::membership::{application, contact, disks, start, stores};

@@ -1,8 +1,8 @@
 //! `holdfast host token`: makes a join token, or revokes all.
 
 use crate::caller::Caller;
-use crate::compat::roster_file;
 use crate::local::host_dir::HostDir;
+use crate::local::roster_file;
 use crate::membership::tokens;
 use crate::protocol::{AdminCommand, Request};
 use anyhow::Result;

@@ -3,9 +3,9 @@
 //! Invariant: the record asks for a restart before a configuration changes, so that a repeated command makes up for it.
 
 use crate::caller::{Caller, Unanswered};
-use crate::compat::roster_file;
 use crate::local::host_dir::{HostDir, Record};
 use crate::local::paths::{host_command, quote};
+use crate::local::roster_file;
 use crate::local::services::Services;
 use crate::local::settings::ServerSettings;
 use crate::local::{address, disk_key, servers};

@@ -16,6 +16,7 @@ pub mod drop_in;
 pub mod host_dir;
 pub mod mount_certificate;
 pub mod paths;
+pub mod roster_file;
 pub mod servers;
 pub mod services;
 pub mod settings;

@@ -1,9 +1,9 @@
 //! What a host tells the registrars about itself, and whether this machine is the host that its files describe.
 
 use crate::caller::{self, Caller};
-use crate::compat::shared_credential;
 use crate::local::host_dir::{HostDir, Record};
 use crate::local::{address, servers};
+use crate::migration::shared_credential;
 use crate::protocol::{Enrolment, PollResponse, Request};
 use anyhow::Result;
 use holdfast_rpc::files::Files;

@@ -1,9 +1,9 @@
 //! Replaces the certificate in `client/` with one for the credential that the roster has for this host.
 
 use crate::caller::Caller;
-use crate::compat::shared_credential;
 use crate::local::host_dir::{self, HostDir, Record};
 use crate::local::mount_certificate::{credential_in, current, staged, waiting};
+use crate::migration::shared_credential;
 use crate::protocol::{PollResponse, Request};
 use anyhow::Result;
 use holdfast_rpc::ca::Applicant;

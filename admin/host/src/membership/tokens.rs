@@ -4,9 +4,9 @@
 //! registrar accepts it while the roster has its id.
 
 use crate::caller::Caller;
-use crate::compat::roster_file;
 use crate::local::admin_keys;
 use crate::local::host_dir::{HostDir, Record};
+use crate::local::roster_file;
 use crate::protocol::{AdminCommand, IssuedToken, Request};
 use anyhow::{Result, ensure};
 use holdfast_config::Span;

@@ -1,7 +1,7 @@
 //! Routes a registrar's requests, checks who sends them, and answers those about hosts that have joined.
 
-use crate::compat::roster_file;
 use crate::local::admin_keys;
+use crate::local::roster_file;
 use crate::protocol::{
     AdminCommand, Change, Described, Failure, IssuedToken, KeysLeft, PollResponse, REGISTRAR, Request, check_addresses,
 };

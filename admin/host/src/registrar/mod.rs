@@ -9,6 +9,7 @@
 
 mod admission;
 mod handler;
+mod handover;
 mod registry;
 mod server;
 

@@ -4,10 +4,10 @@
 //! * The view is newer than the roster, and a change is stored only if the roster is still the same.
 //! * The first host's file is deleted only after the metadata service has its content.
 
+use super::handover;
 use crate::caller;
-use crate::compat::handover;
-use crate::compat::roster_file::{self, Presence};
 use crate::local::host_dir::{self, HostDir, Record};
+use crate::local::roster_file::{self, Presence};
 use crate::local::{admin_keys, servers};
 use crate::protocol::{Failure, KeysLeft, digest};
 use crate::rules::{View, members, voters};

@@ -5,9 +5,9 @@
 
 use crate::caller::{self, PROBE_TIMEOUT};
 use crate::candidates::Candidates;
-use crate::compat::roster_file;
 use crate::local::admin_keys;
 use crate::local::host_dir::HostDir;
+use crate::local::roster_file;
 use crate::protocol::{Failure, KIND, Request};
 use crate::registrar::handler::RequestHandler;
 use crate::registrar::registry::Registry;

@@ -3,8 +3,8 @@
 use super::finish::{self, Facts};
 use super::pending::{self, Pending};
 use super::{copies, member};
-use crate::compat::roster_file;
 use crate::local::host_dir::{self, HostDir, Progress, Record};
+use crate::local::roster_file;
 use crate::local::services::{Service, Services};
 use crate::local::settings::ServerSettings;
 use crate::local::{address, admin_keys, disk_key, servers};

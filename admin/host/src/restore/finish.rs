@@ -3,9 +3,9 @@
 use super::copies;
 use super::pending::{self, Pending};
 use crate::caller::{self, PROBE_TIMEOUT};
-use crate::compat::roster_file;
 use crate::local::host_dir::{HostDir, Record};
 use crate::local::paths::quote;
+use crate::local::roster_file;
 use crate::local::services::{Service, Services};
 use crate::local::{admin_keys, disk_key, servers};
 use crate::protocol::{PollResponse, digest};

@@ -4,8 +4,8 @@
 
 use super::finish::{self, Facts};
 use super::pending::{self, Pending};
-use crate::compat::roster_file;
 use crate::local::host_dir::HostDir;
+use crate::local::roster_file;
 use crate::local::{admin_keys, disk_key};
 use crate::protocol::{Failure, Grant, JoinResponse, Joining, PollResponse, Request, check_addresses};
 use crate::rules::tokens;

@@ -4,8 +4,8 @@
 use super::finish;
 use super::pending::Pending;
 use crate::caller::{self, Caller};
-use crate::compat::roster_file;
 use crate::local::host_dir::{HostDir, Record};
+use crate::local::roster_file;
 use crate::local::services::{Service, Services};
 use crate::local::{address, admin_keys, disk_key, mount_certificate, servers};
 use crate::membership::{application, contact, disks, start};

@@ -4,7 +4,7 @@
 
 use super::cache::NameCache;
 use crate::call::{Call, CallId};
-use crate::compat::any_release;
+use crate::lease_messages::any_release;
 use crate::sink::{Calls, WaitFor};
 use holdfast_types::{FileName, InodeId, check};
 use holdfast_wire::namespace::{Mutation, Outcome};

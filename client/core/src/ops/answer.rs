@@ -13,10 +13,10 @@ use super::state::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose
 use super::writing::{append, blocks, close, copy, declare, full_pool, given_up, setattr, size, write, zero};
 use super::{chunks, dispatch};
 use crate::call::Reply;
-use crate::compat;
 use crate::effect::{Failure, Notice, Ticket};
 use crate::error::{ClientError, End};
 use crate::file::{Allocated, Files, Guards, MountLosses, Space};
+use crate::lease_messages;
 use crate::namespace::Staging;
 use crate::payload::ChunkReply;
 use crate::recovery_journal::{Key, Kind};
@@ -165,7 +165,7 @@ fn of_namespace(
     let Mount { cx, data, walk, .. } = mount;
     let at = answer.applied;
     let is_mutation = matches!(request, Request::Mutate(_));
-    let delegation = compat::delegation_in(&answer);
+    let delegation = lease_messages::delegation_in(&answer);
     let mut result = outcome_of(answer.result);
     cx.log.saw_answer(at);
     if let Ok(outcome) = &mut result {

@@ -8,11 +8,11 @@ use super::leader_check::LeaderCheck;
 use super::refusal;
 use super::retry::{Retries, backoff};
 use crate::call::CallId;
-use crate::compat;
 use crate::config::Config;
 use crate::effect::{Effect, Failure, Notice, Reason, Ticket};
 use crate::error::End;
 use crate::journal::{Counter, LEAVING};
+use crate::lease_messages;
 use crate::recovery_journal::{Key, Kind};
 use crate::sink::{Calls, Service, Sink, Timer};
 use holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
@@ -75,7 +75,7 @@ impl<T> MetadataRequest<T> {
 
 pub(crate) struct MetadataRpc<T> {
     pub cluster: Cluster,
-    pub adapter: compat::Adapter,
+    pub adapter: lease_messages::Adapter,
     session: SessionId,
     /// The shard of the session's volume.
     shard: ShardId,
@@ -105,7 +105,7 @@ impl<T: Tag> MetadataRpc<T> {
     pub fn new(config: &Config) -> Self {
         Self {
             cluster: Cluster::new(config.servers.clone()),
-            adapter: compat::Adapter::default(),
+            adapter: lease_messages::Adapter::default(),
             session: SessionId::NONE,
             shard: ShardId::VOLUMES,
             requests: BTreeMap::new(),
@@ -459,7 +459,7 @@ impl<T: Tag> MetadataRpc<T> {
             _ => {}
         }
         let done = self.remove(number).expect("answered once");
-        if let Some(key) = compat::release_key(&done.request) {
+        if let Some(key) = lease_messages::release_key(&done.request) {
             sink.journal.remove(key);
         }
         if let Some(sequence) = done.sequence.filter(|_| !done.is_replay) {
@@ -549,7 +549,7 @@ fn journal<T: Tag>(sink: &mut Sink, pending: &MetadataRequest<T>) {
         }
         (Request::Detach, _) => sink.journal.put(LEAVING, &()),
         (request, _) => {
-            if let Some(key) = compat::release_key(request) {
+            if let Some(key) = lease_messages::release_key(request) {
                 sink.journal.put(key, request);
             }
         }

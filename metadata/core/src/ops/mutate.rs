@@ -3,8 +3,8 @@
 use super::rename::Location;
 use super::set_attributes::Resize;
 use super::{Op, block_map, create, squash};
-use crate::compat::leases::{any_release, released, releases_in};
 use crate::error::Applied;
+use crate::lease_messages::{any_release, released, releases_in};
 use holdfast_types::LogIndex;
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, SizeCommit};
 use holdfast_wire::open::Access;

@@ -3,8 +3,8 @@
 //! Every mutation passes here, also each one that a mount has answered under a lease.
 
 use super::Op;
-use crate::compat::leases::any_release;
 use crate::error::Applied;
+use crate::lease_messages::any_release;
 use crate::tables::session;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Mutation, NamespaceError, RenameMode};

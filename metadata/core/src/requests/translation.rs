@@ -9,7 +9,7 @@ use super::cluster::{
 };
 use super::volumes::{InspectionRequest, SessionRequest, VolumesRequest};
 use crate::command::SnapshotCommand;
-use crate::compat::leases::volume_release;
+use crate::lease_messages::volume_release;
 use holdfast_wire::loss::LossRequest;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::moves::MoveRequest;

@@ -1,6 +1,6 @@
 //! Reads from the tables what has become of an absent mount's inodes and lock names. `succession.rs` judges that.
 
-mod compat;
+mod lock_names;
 
 use super::sharers::Sharers;
 use super::succession::{Change, ClaimedInode, Involvement, LockNames};
@@ -115,7 +115,7 @@ impl Inquiry<'_> {
         // Below feature level 6, only the mount knows its lock names.
         let Footprint { contact, lock_names, .. } = self.footprint;
         let Some(rule) = self.footprint.rule() else {
-            return compat::lock_names(self.txn, self.volume, self.since, self.footprint, session, unapplied_from);
+            return lock_names::judge(self.txn, self.volume, self.since, self.footprint, session, unapplied_from);
         };
         for lock in lock_names {
             let may_be_released = lock.removal.is_some_and(|sequence| sequence < unapplied_from);

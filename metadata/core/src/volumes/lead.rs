@@ -33,8 +33,8 @@ use super::take_queries::TakeQueries;
 use super::waiting::Waiting;
 use crate::api::ChunkFailure;
 use crate::command::VolumesCommand;
-use crate::compat;
 use crate::error::{Applied, Fail};
+use crate::lease_messages;
 use crate::machine::Output;
 use crate::replica::{Event, Outcome, describe};
 use crate::replies::{self, Waiter};
@@ -170,7 +170,7 @@ impl VolumesLead {
             }
             SessionRequest::Query(query) => self.start_query(cx, waiter, session, term, query),
             SessionRequest::Renew { seen, wait, recalled, unused } => {
-                let release = compat::leases::release_in_renewal(recalled);
+                let release = lease_messages::release_in_renewal(recalled);
                 let renewal = RenewalRequest { waiter, session, release, unused };
                 let knows_leader = self.leasing.renew_leases(cx, &self.lock_waits, term, renewal);
                 // Answer at once if the session does not know this leader yet: other sessions may be waiting for that.
@@ -518,7 +518,7 @@ impl VolumesLead {
             cx.replies.set_entry(waiter.asker, output.at);
         }
         let answer = replies::answer(cx.volumes, Some(output.at), output.result.clone());
-        let answer = compat::leases::with_grants(answer, leased, delegation);
+        let answer = lease_messages::with_grants(answer, leased, delegation);
         match &output.result {
             // A repeated one too: the leader that applied it may have announced nothing.
             Ok(Response::Outcome(
@@ -577,7 +577,7 @@ impl VolumesLead {
                     Visibility::Blocked(file) => self.leasing.await_release(cx, waiter, session, query, file),
                     Visibility::Committed(since) => {
                         let answer = replies::answer(cx.volumes, None, Ok(response));
-                        cx.send(waiter.asker, compat::leases::as_committed(answer, since));
+                        cx.send(waiter.asker, lease_messages::as_committed(answer, since));
                     }
                 },
                 Err(Fail::Refused(error) | Fail::Unkept(error)) => {
@@ -697,7 +697,7 @@ impl VolumesLead {
             .leasing
             .with_leases(cx, |leases, view, out| leases.grants(view, out).for_query(session, query, &answer));
         let answer = replies::answer(cx.volumes, None, answer);
-        cx.send(waiter.asker, compat::leases::with_grants(answer, leased, None));
+        cx.send(waiter.asker, lease_messages::with_grants(answer, leased, None));
     }
 
     fn query(&self, cx: &VolumesContext<'_>, session: SessionId, query: &Query) -> Applied<Response> {

@@ -12,7 +12,7 @@ use super::context::VolumesContext;
 use super::leases::{Place, Visibility};
 use super::leasing::{Leasing, view};
 use super::quiet::Quiet;
-use crate::{compat, replies};
+use crate::{lease_messages, replies};
 use holdfast_types::{InodeId, SessionId, Term, VolumeId, check};
 use holdfast_wire::lease::{Leased, Rights};
 use holdfast_wire::leased_query::{AnsweredAhead, LeasedOutcome, SMALL_DIRECTORY_ENTRIES};
@@ -58,7 +58,7 @@ pub(super) fn answer(
         let quiet_since = quiet.since(volume, session);
         Response::LeasedOutcome(Box::new(LeasedOutcome { outcome, quiet_since, ahead }))
     });
-    Some(compat::leases::with_grants(replies::answer(cx.volumes, None, result), leased, None))
+    Some(lease_messages::with_grants(replies::answer(cx.volumes, None, result), leased, None))
 }
 
 /// A result that no later leader can have outdated, and its read leases.

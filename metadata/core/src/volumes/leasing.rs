@@ -14,7 +14,7 @@ use super::pending::{Purpose, ReadFor, Work};
 use super::sparing;
 use crate::api::Effect;
 use crate::command::{LeaseStep, VolumesCommand};
-use crate::compat::leases::{Renewal, command_for, has_unseen_event};
+use crate::lease_messages::{Renewal, command_for, has_unseen_event};
 use crate::long_polls::LongPolls;
 use crate::machine::Output;
 use crate::replies::Waiter;

@@ -66,8 +66,8 @@ pub(crate) use lengths::groups_of;
 pub(crate) use sessions::make_root;
 
 use crate::command::{Command, FamilyCommand, Trimmed, VolumesCommand};
-use crate::compat;
 use crate::error::{Applied, Fail};
+use crate::lease_messages;
 use crate::machine::{Context, Machine, Output};
 use crate::ops::Op;
 use crate::revisions::Revision;
@@ -533,8 +533,8 @@ impl Machine for Volumes {
                     return self.apply(txn, context, &Command::Volumes(rest.clone()));
                 }
             },
-            compat::leases::any_lease_command!() => {
-                let (session, step) = compat::leases::step_in(command);
+            lease_messages::any_lease_command!() => {
+                let (session, step) = lease_messages::step_in(command);
                 sessions::step_lease(txn, context, session, &step)?
             }
             VolumesCommand::End { sessions } => sessions::end(txn, context, sessions)?,

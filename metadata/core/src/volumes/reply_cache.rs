@@ -6,8 +6,8 @@
 //! * An aborted sequence has a cached reply too, so a late copy of its mutation changes nothing.
 
 use super::{absences, possible_writes, replays, sparing, strict, takings, times};
-use crate::compat::leases::any_release;
 use crate::error::{Applied, Fail};
+use crate::lease_messages::any_release;
 use crate::machine::{Context, Output};
 use crate::ops::Op;
 use crate::revisions::Revision;

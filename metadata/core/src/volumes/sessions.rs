@@ -7,8 +7,8 @@ use super::rows::others;
 use super::traces::WHOLE_VOLUME;
 use super::{generations, lengths, possible_writes, sparing, times};
 use crate::command::LeaseStep;
-use crate::compat;
 use crate::error::{Applied, Fail, ensure};
+use crate::lease_messages;
 use crate::machine::Context;
 use crate::ops::{self, Op, settle_bounds};
 use crate::revisions::Revision;
@@ -127,7 +127,7 @@ pub(super) fn resume(
 fn attached(txn: &Txn<'_>, context: &Context<'_>, session: SessionId, row: &SessionRow) -> Applied<Response> {
     let root: Option<InodeRow> = txn.get(&inode::key(row.volume, InodeId::ROOT))?;
     let root = root.ok_or_else(|| Fail::Broken(format!("{} has no root", row.volume)))?;
-    Ok(compat::leases::attached(root.attributes(InodeId::ROOT, session), &row.lease, context.stamp))
+    Ok(lease_messages::attached(root.attributes(InodeId::ROOT, session), &row.lease, context.stamp))
 }
 
 pub(crate) fn make_root(txn: &mut Txn<'_>, record: &VolumeRecord, stamp: Timestamp) {

@@ -51,7 +51,7 @@ pub(super) struct ClaimedInode {
 pub(super) enum LockNames {
     #[default]
     Intact,
-    /// One may have been removed. Only `inquiry/compat.rs` finds this.
+    /// One may have been removed. Only `inquiry/lock_names.rs` finds this.
     InDoubt,
     /// Another host has replaced one of them, in this directory.
     Broken(InodeId),

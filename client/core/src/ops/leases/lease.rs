@@ -9,11 +9,11 @@
 //! * An idle lease is released, so that other hosts neither wait for a recall nor depend on this host's liveness.
 
 use super::{acquire, hand_overs, mappings};
-use crate::compat;
 use crate::config::Config;
 use crate::effect::{Expired, Notice};
 use crate::file::{Backlog, File, Files, Record, Space};
 use crate::lease::{Phase, Released, WhenRecalled};
+use crate::lease_messages;
 use crate::lock::Locks;
 use crate::ops::caching::{cache, revalidate};
 use crate::ops::chunks;
@@ -302,7 +302,7 @@ fn release(cx: &mut Context, files: &mut Files, scopes: &[Scope]) {
         releases.push(Release { scope, rights: lease.rights, seq: lease.seq, open });
     }
     cx.sink.expire_with_entries(expired);
-    for (request, releases) in compat::release_requests(releases) {
+    for (request, releases) in lease_messages::release_requests(releases) {
         cx.requester().session_request(request, SessionPurpose::Release(releases));
     }
 }

@@ -9,10 +9,10 @@
 //! * Files, buffered bytes, locks and handles are then restored. Each file is refreshed before it is used.
 
 use crate::call::{Call, Caller, Reopened};
-use crate::compat;
 use crate::effect::{Expired, Notice};
 use crate::file::{Guards, Mappings, MountLosses, Record, snapshot};
 use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SESSION};
+use crate::lease_messages;
 use crate::lock::{Owner, unlock_all};
 use crate::namespace::{AsyncLog, Staging};
 use crate::ops::caching::cache;
@@ -184,7 +184,7 @@ pub(crate) fn renew(cx: &mut Context, staging: &Staging) {
     // Staged content keeps the session from attaching until storage answers.
     let is_staging = staging.has_content() && !cx.session.is_attached();
     if cx.recovery.needs_renewal(is_staging) && !cx.session.renewal.awaits_records() {
-        let request = compat::read_renewal_request(cx.leases.last_recall());
+        let request = lease_messages::read_renewal_request(cx.leases.last_recall());
         let number = cx.requester().session_request(request, SessionPurpose::RecoveryRenew);
         cx.recovery.set_renewal(Some(number));
     }
@@ -193,7 +193,7 @@ pub(crate) fn renew(cx: &mut Context, staging: &Staging) {
 pub(in crate::ops) fn on_renewed(cx: &mut Context, staging: &Staging, answer: Answer) {
     cx.recovery.set_renewal(None);
     let is_new_leader = cx.leases.follow(answer.term);
-    let mut recalls = answer.result.map(compat::read_recalls).unwrap_or_default();
+    let mut recalls = answer.result.map(lease_messages::read_recalls).unwrap_or_default();
     cx.sink.expire_recalled(&recalls);
     cx.leases.accept_recalls(&mut recalls);
     if is_new_leader || !recalls.is_empty() {

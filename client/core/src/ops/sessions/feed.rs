@@ -5,12 +5,12 @@
 //! ```
 
 use crate::call::{Call, CallId};
-use crate::compat::Renewal;
 use crate::effect::{Heard, Notice};
 use crate::feed::Wish;
 use crate::feed::{Company, Feed, Subscription, WriteReports};
 use crate::file::{Backlog, File, Files};
 use crate::journal::Counter;
+use crate::lease_messages::Renewal;
 use crate::ops::leases::hand_overs;
 use crate::ops::state::purpose::SessionPurpose;
 use crate::ops::state::requester::Requester;

@@ -4,12 +4,12 @@
 //! goes on, because a peer's drain may wait for this mount to release a lease.
 
 use crate::call::Caller;
-use crate::compat::Renewal;
 use crate::config::Config;
 use crate::effect::Notice;
 use crate::file::{Backlog, File, Files, Then};
 use crate::journal::SESSION;
 use crate::lease::Session;
+use crate::lease_messages::Renewal;
 use crate::ops::state::purpose::{FilePurpose, Purpose, SessionPurpose};
 use crate::ops::state::requester::Requester;
 use crate::pause::{Pause, SnapshotFlush};

@@ -2,12 +2,12 @@
 
 use super::pause;
 use crate::call::{Call, CallId};
-use crate::compat::{self, Attached, Directive};
 use crate::effect::Notice;
 use crate::error::End;
 use crate::file::Space;
 use crate::journal::{SESSION, SessionRecord};
 use crate::lease::{Phase, Session, TurnStage};
+use crate::lease_messages::{self, Attached, Directive};
 use crate::lock::Locks;
 use crate::ops::leases::{direct_io, lease, lock, recall};
 use crate::ops::state::context::{Context, FileData, PendingWrites, Sharing};
@@ -251,7 +251,7 @@ pub(crate) fn poll_recalls(cx: &mut Context) {
 }
 
 pub(in crate::ops) fn on_polled(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing, answer: Answer) {
-    for recall in answer.result.map(compat::write_recalls).unwrap_or_default() {
+    for recall in answer.result.map(lease_messages::write_recalls).unwrap_or_default() {
         recall::carry_out(cx, data, sharing, &recall, answer.applied);
     }
     cx.session.renewal.schedule_poll(&mut cx.sink);

@@ -2,8 +2,8 @@
 
 use super::watch::Watch;
 use super::{kept, register};
-use crate::compat;
 use crate::error::{Applied, Fail};
+use crate::lease_messages;
 use crate::ops::Op;
 use crate::tables::absence::{self, AbsenceRow, UsesRow};
 use crate::tables::session::{self, EndedRow, Phase, SessionRow};
@@ -161,7 +161,7 @@ impl<'a> Resumption<'a> {
     pub(crate) fn answer(&self, txn: &Txn<'_>, attached: Response) -> Applied<Response> {
         let absent: Option<AbsenceRow> = txn.get(&absence::key(self.claim.previous))?;
         let unapplied_from = absent.map_or(Sequence(u64::MAX), |absent| absent.unapplied_from);
-        Ok(compat::leases::resumed(attached, unapplied_from, self.gone(txn)?))
+        Ok(lease_messages::resumed(attached, unapplied_from, self.gone(txn)?))
     }
 
     /// The claimed inodes that do not exist, in order: their creation was not committed, or they had no name.

@@ -1,6 +1,6 @@
 //! The conflict table: how a request uses which inodes, and what each use takes from which kind of lease.
 
-use crate::compat::leases::any_release;
+use crate::lease_messages::any_release;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::Mutation;

@@ -1,8 +1,8 @@
-//! The hand-over of the roster from the first host's file to the metadata service, once that has feature level 4.
+//! The hand-over of the roster from the first host's file to the metadata service, as soon as that serves.
 
 use crate::caller::{self, Caller};
-use crate::compat::roster_file;
 use crate::local::host_dir::{HostDir, Record};
+use crate::local::roster_file;
 use crate::protocol::digest;
 use crate::rules::{members, tokens};
 use anyhow::{Context, Result};

@@ -1,4 +1,4 @@
-//! Judges the lock names of a mount of release 0.4.0, and of any mount below feature level 5.
+//! Judges the lock names in a footprint that has no rule. Logs of earlier releases have such resumes.
 //!
 //! Such a mount relies on this check in place of `strict_fence`, and itself decides which files it shares. So a name that
 //! was replaced counts as broken, and one that may be gone ends all sharing.
@@ -15,7 +15,7 @@ use holdfast_wire::footprint::{Footprint, LockName};
 
 /// The worst fate of the lock names of a session, which has ended at `since` and has applied no mutation from
 /// `unapplied_from` on.
-pub(super) fn lock_names(
+pub(super) fn judge(
     txn: &Txn<'_>,
     volume: VolumeId,
     since: LogIndex,
