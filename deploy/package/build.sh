@@ -58,7 +58,7 @@ cd "$work"
 touch debian/control
 libraries=$(dpkg-shlibdeps -O "$usr/bin/holdfast" 2>shlibdeps.log) || { cat shlibdeps.log >&2; exit 1; }
 architecture=$(dpkg --print-architecture)
-install -D -t "$root/DEBIAN" "$here/postinst" "$here/postrm"
+install -D -t "$root/DEBIAN" "$here/preinst" "$here/postinst" "$here/postrm"
 (cd "$root" && find usr -type f -print0 | sort -z | xargs -0 md5sum >DEBIAN/md5sums)
 cat >"$root/DEBIAN/control" <<END
 Package: holdfast

@@ -13,6 +13,13 @@ const LIMIT: Duration = Duration::from_secs(300);
 const BUILD_LIMIT: Duration = Duration::from_secs(3600);
 
 #[test]
+fn the_package_refuses_beside_an_old_cluster_mount_or_supervisor() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut check = Command::new(repository().join("tests/deploy/preinst.sh"));
+    must(check.arg(folder.path()), LIMIT).unwrap_or_else(|error| panic!("{error:#}"));
+}
+
+#[test]
 fn the_deb_installs_and_matches_the_tarball() {
     let name = "the_deb_installs_and_matches_the_tarball";
     if !can_mount(name, &["dpkg-shlibdeps", "unshare"]) {

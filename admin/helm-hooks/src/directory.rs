@@ -7,7 +7,7 @@
 use crate::claims;
 use anyhow::{Context, Result, ensure};
 use holdfast_args::{HelmRotations, HelmServers, Sizes};
-use holdfast_client::ClusterFile;
+use holdfast_client::{Cluster, ClusterFile};
 use holdfast_config::Span;
 use holdfast_kubernetes::hooks::{Files, Kubernetes};
 use holdfast_metadata_server::SEED;
@@ -67,6 +67,7 @@ impl<'a> Directory<'a> {
         let authority = kubernetes.secret(&format!("{release}-authority")).await?;
         found.extend(authority.map(|files| ("authority", files)));
         found.iter().try_for_each(|(kind, files)| unpack(&directory.path, kind, files))?;
+        holdfast_admin::upgrade::refuse_too_old(&Cluster::connect(&directory.cluster_file()?)?).await?;
         directory.share_key().await?;
         Ok(Some(directory))
     }

@@ -8,14 +8,15 @@ pub(crate) use survey::mount_builds;
 use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status_v2, ask_upgrade, print_table, unexpected_response};
 use crate::confirm::Prompt;
 use crate::output::Output;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::UpgradeCommand;
-use holdfast_client::{Cluster, RequestError};
+use holdfast_client::{Cluster, Member, RequestError};
 use holdfast_types::ShardId;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::process::ExitCode;
 use survey::Probe;
+use tokio::task::JoinSet;
 
 /// Runs an upgrade subcommand.
 pub async fn run(cluster: &Cluster, command: UpgradeCommand, prompt: Prompt, output: Output) -> Result<ExitCode> {
@@ -49,6 +50,32 @@ pub async fn run(cluster: &Cluster, command: UpgradeCommand, prompt: Prompt, out
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Fails beside a running cluster or a mount that this release cannot work with, and names it. A stopped cluster passes.
+pub async fn refuse_too_old(cluster: &Cluster) -> Result<()> {
+    let probe =
+        |cluster: Cluster, id| async move { Some((id, cluster.build_of(&Member::Metadata(id), PROBE_TIMEOUT).await?)) };
+    let asked: JoinSet<_> = cluster.servers().into_iter().map(|id| probe(cluster.clone(), id)).collect();
+    let running: Vec<_> = asked.join_all().await.into_iter().flatten().collect();
+    let old = running.iter().filter(|(_, build)| !build.speaks(Level::LOWEST));
+    let mut found: Vec<String> =
+        old.map(|(id, build)| format!("metadata server {} runs holdfast {build}", id.0)).collect();
+    // A cluster has no level until it forms.
+    if found.is_empty()
+        && !running.is_empty()
+        && let Ok(status) = ask_status_v2(cluster).await
+        && status.status.groups_total > 0
+    {
+        found = Survey::brief(cluster, &status).await.too_old();
+    }
+    ensure!(
+        found.is_empty(),
+        "cannot upgrade yet: {}. Unmount the old mounts. If the cluster runs 0.5.0, finalize that upgrade, and otherwise stop \
+         all its servers. Then upgrade again, and follow \"From an older release\" in docs/operations/upgrading.md",
+        found.join(", ")
+    );
+    Ok(())
 }
 
 /// Raises the feature level, and returns the result as text.

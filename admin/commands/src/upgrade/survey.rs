@@ -114,6 +114,17 @@ impl Survey {
         format!("{builds}, feature level {}", self.feature_level)
     }
 
+    /// The running cluster and the mounts that this release cannot work with.
+    pub(crate) fn too_old(&self) -> Vec<String> {
+        let level = self.feature_level;
+        let cluster = (level < Level::LOWEST).then(|| format!("the cluster runs at feature level {level}"));
+        let mounts = self.mounts.iter().filter_map(|Mount { session, host, mount_point, build, .. }| {
+            let build = build.filter(|build| !build.speaks(Level::LOWEST))?;
+            Some(format!("the mount {host}:{mount_point} (session {session}) runs holdfast {build}"))
+        });
+        cluster.into_iter().chain(mounts).collect()
+    }
+
     /// Notices for `admin status`. None of them makes the cluster unhealthy.
     pub(crate) fn notices(&self) -> Vec<Finding> {
         let see = "See which process runs which build: holdfast admin upgrade status";
@@ -258,4 +269,24 @@ pub async fn mount_builds(cluster: &Cluster, status: &ClusterStatus) -> BTreeMap
     // The most recent comes last, and so stays in the map.
     recorded.sort_by_key(|(_, mount)| std::cmp::Reverse(mount.age_ms));
     recorded.into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mount(session: u64, highest: u32) -> Mount {
+        let build = Build { highest: Level(highest), ..Build::RELEASE_0_5 };
+        let (host, mount_point) = ("node-2".into(), "/mnt/db".into());
+        Mount { session, host, mount_point, build: Some(build), level: Some(build.highest), takeover_failure: None }
+    }
+
+    #[test]
+    fn a_cluster_or_a_mount_below_the_lowest_level_is_too_old() {
+        let too_old = |level, mounts| Survey::new(Level(level), Vec::new(), mounts).too_old();
+        assert!(too_old(5, vec![mount(1, 5), mount(2, 6)]).is_empty());
+        assert_eq!(too_old(4, vec![mount(1, 5)]), ["the cluster runs at feature level 4"]);
+        let named = too_old(5, vec![mount(1, 5), mount(2, 4)]);
+        assert!(matches!(&named[..], [one] if one.starts_with("the mount node-2:/mnt/db (session 2)")), "{named:?}");
+    }
 }
