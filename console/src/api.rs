@@ -12,7 +12,7 @@ use crate::rights::Rights;
 use crate::shelf::Shelf;
 use crate::traffic::History;
 use holdfast_admin::common::{LEADER_TIMEOUT, ask_map};
-use holdfast_admin::{deleted, holders, names, sessions, status, volume};
+use holdfast_admin::{deleted, holders, sessions, status, volume};
 use holdfast_args::ConsoleChanges;
 use holdfast_client::{Cluster, ClusterFile, Schedules};
 use parking_lot::Mutex;
@@ -100,7 +100,7 @@ impl Api {
             }
             "snapshots" => feeds.snapshots.read(async move { protection::snapshots(&cluster).await }).await,
             "targets" => {
-                let targets = async move { names::or_none(Schedules::of(&cluster, LEADER_TIMEOUT).targets().await) };
+                let targets = async move { anyhow::Ok(Schedules::of(&cluster, LEADER_TIMEOUT).targets().await?) };
                 feeds.targets.read(targets).await
             }
             "backups" => {

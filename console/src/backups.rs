@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use holdfast_admin::backup::VOLUME_NAME;
 use holdfast_admin::clock::date;
 use holdfast_admin::common::{LEADER_TIMEOUT, labelled_volumes};
-use holdfast_admin::{authorize, holds, names, targets, volume_backup};
+use holdfast_admin::{authorize, holds, targets, volume_backup};
 use holdfast_args::{AdminCommand, ScheduleCommand, TargetCommand};
 use holdfast_backup::{Backup, HeldBackup, Listing, VolumeKey, staged_as};
 use holdfast_client::{Cluster, Schedules};
@@ -79,7 +79,7 @@ pub async fn gather(cluster: &Cluster, shelf: &Shelf, query: Query) -> Result<Re
     // The leader would refuse, and record that as an event.
     let (_, roles) = authorize::needs(&AdminCommand::Schedule(ScheduleCommand::Target(TargetCommand::List)));
     ensure!(roles.has(query.role), "a credential with the role {} may not list backup targets", query.role.name());
-    let tasks = async { names::or_none(Schedules::of(cluster, LEADER_TIMEOUT).list().await) };
+    let tasks = async { anyhow::Ok(Schedules::of(cluster, LEADER_TIMEOUT).list().await?) };
     let (targets, volumes, tasks) = tokio::try_join!(targets::all(cluster), labelled_volumes(cluster), tasks)?;
     let live = live_names(query.here, &volumes);
     let unfinished = volumes.iter().filter_map(staged_as).map(str::to_owned).collect();

@@ -41,8 +41,8 @@ struct Protected {
     replicas_wanted: u32,
     /// In its worst group.
     replicas_in_sync: u32,
-    /// `healthy`, `warning`, `degraded` or `unavailable`. `None` with a leader of release 0.1.0.
-    health: Option<&'static str>,
+    /// `healthy`, `warning`, `degraded` or `unavailable`.
+    health: &'static str,
     /// Those that affect it, as indexes into [`Protection::findings`].
     findings: Vec<usize>,
     snapshots: usize,
@@ -72,11 +72,11 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster, role: Role) -> Result
         volume::list(cluster),
         async { anyhow::Ok(ask_status_v2(cluster).await?) },
         all_snapshots(cluster),
-        async { names::or_none(schedules.list().await) },
+        async { anyhow::Ok(schedules.list().await?) },
         async { anyhow::Ok(schedules.standbys().await?) },
         unscheduled,
     )?;
-    let health: Option<Health> = status.extensions.get()?;
+    let health: Health = status.extensions.get()?.unwrap_or_default();
     let pools = status.pools();
     let mut replicas = Replicas::new(&status.status);
     if !replicas.are_complete {
@@ -90,15 +90,14 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster, role: Role) -> Result
         let snapshots = snapshots.get(&id).map_or(&[][..], Vec::as_slice);
         let tasks = tasks.remove(&id).unwrap_or_default();
         let pool = volume.pool.as_ref().and_then(|name| pools.named(name));
-        let affecting: Option<Vec<&Finding>> =
-            health.as_ref().map(|health| health.affecting(&volume.name, pool).collect());
-        let index = |finding: &&Finding| health.as_ref()?.findings.iter().position(|one| std::ptr::eq(one, *finding));
+        let affecting: Vec<&Finding> = health.affecting(&volume.name, pool).collect();
+        let index = |finding: &&Finding| health.findings.iter().position(|one| std::ptr::eq(one, *finding));
         let replicas_wanted = volume.replicas.unwrap_or(status.status.replicas);
         Protected {
             replicas_wanted,
             replicas_in_sync: replicas.in_sync(volume.family.map_or(id, VolumeId), replicas_wanted),
-            health: affecting.as_deref().map(verdict),
-            findings: affecting.iter().flatten().filter_map(index).collect(),
+            health: verdict(&affecting),
+            findings: affecting.iter().filter_map(index).collect(),
             snapshots: snapshots.len(),
             last_snapshot_at: snapshots.last().map(|last| date(last.created)),
             last_backup_at: last_backup_of(&tasks, unscheduled.as_ref().and_then(|all| all.get(&id).copied()))
@@ -113,7 +112,7 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster, role: Role) -> Result
         }
     };
     let volumes = volumes.into_iter().map(protected).collect();
-    let findings = health.map(|health| health.findings).unwrap_or_default();
+    let findings = health.findings;
     let remedies = remedies::gather(file, cluster, Known::ToLeader(&status.status), &findings).await;
     let findings = findings.into_iter().map(|finding| FindingReport::new(finding, &remedies)).collect();
     Ok(Protection { findings, volumes })
@@ -132,7 +131,7 @@ pub async fn snapshots(cluster: &Cluster) -> Result<Vec<Value>> {
 }
 
 async fn all_snapshots(cluster: &Cluster) -> Result<Vec<Snapshot>> {
-    names::or_none(Snapshots::of(cluster, LEADER_TIMEOUT).list(None).await)
+    Ok(Snapshots::of(cluster, LEADER_TIMEOUT).list(None).await?)
 }
 
 fn by_volume<T>(items: Vec<T>, volume: fn(&T) -> VolumeId) -> BTreeMap<VolumeId, Vec<T>> {

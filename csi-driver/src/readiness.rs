@@ -52,7 +52,7 @@ impl<C: Cluster> Readiness<C> {
     /// Whether the waiting groups may include default ones. A blocked scratch volume must not make the driver unready.
     async fn is_default_set_blocked(&self) -> bool {
         let answer = tokio::time::timeout(TIMEOUT, self.cluster.health()).await;
-        !matches!(answer, Ok(Ok(Some(health))) if !health.blocks(None))
+        !matches!(answer, Ok(Ok(health)) if !health.blocks(None))
     }
 
     /// Checks for ever. The sidecars call `Probe` only until it first succeeds.

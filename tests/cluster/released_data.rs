@@ -94,8 +94,8 @@ fn formats(site: &Site) -> Result<Vec<String>> {
     metadata_servers(site).iter().map(format).collect()
 }
 
-/// Starts servers, and waits until the cluster is healthy. One below the lowest level must say what it waits for, with its
-/// directories unchanged in format, and then gets the operator's word.
+/// Starts servers, and waits until the cluster is healthy. One below the lowest level must say what it waits for, with
+/// its directories unchanged in format, and then gets the operator's word.
 pub(crate) fn start(site: &mut Site, servers: &[&str]) -> Result<()> {
     let released = formats(site)?;
     site.launch(servers, &holdfast()?)?;

@@ -85,7 +85,7 @@ pub async fn labelled_volumes(cluster: &Cluster) -> Result<Vec<VolumeFacts>> {
     }
 }
 
-/// The answers of the metadata servers  to one request.
+/// The answers of the metadata servers to one request.
 #[derive(Default)]
 pub(crate) struct Answers {
     pub answers: Vec<AdminAnswer>,

@@ -2,9 +2,8 @@
 
 use crate::common::{LEADER_TIMEOUT, volumes};
 use anyhow::{Context, Result};
-use holdfast_client::{Cluster, RequestError, Snapshots};
+use holdfast_client::{Cluster, Snapshots};
 use holdfast_types::VolumeId;
-use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::snapshot::{Snapshot, split_name};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,16 +16,6 @@ pub(crate) fn no_volume(name: &str) -> String {
     format!("there is no volume {name:?}; list the volumes with `holdfast admin volume list`{hint}")
 }
 
-/// Takes a cluster that cannot have snapshots or schedules yet for one that has none.
-pub fn or_none<T: Default>(answer: Result<T, RequestError>) -> Result<T> {
-    match answer {
-        Err(RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) => {
-            Ok(T::default())
-        }
-        other => Ok(other?),
-    }
-}
-
 /// The names of all volumes.
 pub async fn of_volumes(cluster: &Cluster) -> Result<Names> {
     Ok(volumes(cluster).await?.into_iter().map(|volume| (volume.id, volume.name)).collect())
@@ -34,7 +23,7 @@ pub async fn of_volumes(cluster: &Cluster) -> Result<Names> {
 
 /// The snapshots that were taken of a volume, oldest first. They keep its former name if it is undeleted under another.
 pub(crate) async fn snapshots_of(cluster: &Cluster, id: VolumeId) -> Result<Vec<Snapshot>> {
-    let mut all = or_none(Snapshots::of(cluster, LEADER_TIMEOUT).list(None).await)?;
+    let mut all = Snapshots::of(cluster, LEADER_TIMEOUT).list(None).await?;
     all.retain(|snapshot| snapshot.source == id);
     Ok(all)
 }
@@ -48,7 +37,7 @@ pub(crate) async fn add_snapshots(
     let mut unknown: BTreeSet<VolumeId> = ids.filter(|id| !names.contains_key(id)).collect();
     while let Some(first) = unknown.first().copied() {
         let after = VolumeId(first.0.saturating_sub(1));
-        let page = or_none(Snapshots::of(cluster, LEADER_TIMEOUT).page(None, None, after).await)?;
+        let page = Snapshots::of(cluster, LEADER_TIMEOUT).page(None, None, after).await?;
         let Some(last) = page.last().map(|last| last.id) else { break };
         names
             .extend(page.iter().filter(|found| unknown.contains(&found.id)).map(|found| (found.id, found.full_name())));
@@ -63,7 +52,7 @@ pub(crate) async fn resolve(cluster: &Cluster, names: &mut Names, wanted: &str) 
         return Ok(*id);
     }
     let (volume, name) = split_name(wanted).with_context(|| no_volume(wanted))?;
-    let found = or_none(Snapshots::of(cluster, LEADER_TIMEOUT).find(volume, name).await)?;
+    let found = Snapshots::of(cluster, LEADER_TIMEOUT).find(volume, name).await?;
     let id = found.with_context(|| no_volume(wanted))?.id;
     names.insert(id, wanted.into());
     Ok(id)

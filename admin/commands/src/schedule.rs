@@ -122,7 +122,7 @@ pub async fn run(cluster: &Cluster, command: ScheduleCommand, output: Output) ->
 
 /// The tasks of a volume.
 pub(crate) async fn of_volume(cluster: &Cluster, volume: VolumeId) -> Result<Vec<TaskReport>> {
-    let tasks = names::or_none(Schedules::of(cluster, LEADER_TIMEOUT).of_volume(volume).await)?;
+    let tasks = Schedules::of(cluster, LEADER_TIMEOUT).of_volume(volume).await?;
     Ok(tasks.into_iter().map(TaskReport::new).collect())
 }
 
@@ -197,10 +197,8 @@ pub async fn current(cluster: &Cluster, name: &str) -> Result<Schedule> {
 
 /// Replaces the given settings of a volume's schedule. Defines a target that is given as a URL.
 pub async fn change(cluster: &Cluster, name: &str, given: &ScheduleArguments) -> Result<Done> {
-    // A leader of release 0.1.0 would store the labels and never act on them.
     let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
     let mut facts = describe(cluster, name).await?;
-    schedules.of_volume(facts.record.id).await?;
     if let Some(to) = &given.to {
         let url = schedules.targets().await?.remove(to).map(|target| target.url);
         if let Some(url) = url.or_else(|| to.contains('/').then(|| to.clone())) {

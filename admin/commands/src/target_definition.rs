@@ -70,7 +70,7 @@ pub(crate) async fn define(cluster: &Cluster, given: &TargetArguments, need: Nee
             ask_map(cluster).await?.level().require(Feature::BackupPlaces)?;
         }
         schedules.set_target(name, Some(target.clone())).await?;
-        if terms.allows_new && schedules.repositories().await?.is_some() {
+        if terms.allows_new {
             schedules.set_repository(name, target.clone(), None).await?;
         }
     }

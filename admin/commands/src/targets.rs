@@ -3,7 +3,6 @@
 //! Invariant: a directory or a key file that hangs blocks no thread of the caller's runtime.
 
 use crate::common::LEADER_TIMEOUT;
-use crate::names;
 use anyhow::{Context, Result};
 use holdfast_backup::{Listing, Options, Repository};
 use holdfast_client::{Cluster, Schedules};
@@ -35,11 +34,11 @@ pub async fn all(cluster: &Cluster) -> Result<BTreeMap<String, Defined>> {
         let define = |TargetState { target, repository, terms }| Defined { target, repository, terms: Some(terms) };
         return Ok(states.into_iter().map(|(name, state)| (name, define(state))).collect());
     }
-    let targets = names::or_none(schedules.targets().await)?;
+    let targets = schedules.targets().await?;
     if targets.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let mut repositories = schedules.repositories().await?.unwrap_or_default();
+    let mut repositories = schedules.repositories().await?;
     let define = |(name, target): (String, Target)| {
         let repository = repositories.remove(&name);
         (name, Defined { target, repository, terms: None })

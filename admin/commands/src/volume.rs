@@ -45,7 +45,7 @@ pub struct VolumeReport {
     pub open: String,
     /// How long an open waits under that policy.
     pub open_wait_seconds: u16,
-    /// `None`: unknown, as with servers of release 0.1.0.
+    /// The bytes that it uses, if they are known.
     pub bytes_used: Option<u64>,
     /// Its number of inodes, if that is known.
     pub inodes_used: Option<u64>,

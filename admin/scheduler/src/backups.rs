@@ -73,10 +73,9 @@ async fn open(cluster: &Cluster, timeout: Duration, job: &Job) -> Result<Reposit
     let destination = Destination::of_target(name, defined.clone()).await?;
     let opened = destination.open_for(cluster, purpose, &Terms::default()).await;
     let repository = opened.map_err(|error| with_remedy(error, name))?;
-    // From level 3 to level 5, only the target remembers its repository.
-    let schedules = Schedules::of(cluster, timeout);
-    if defined.terms.is_none() && defined.repository.is_none() && schedules.repositories().await?.is_some() {
-        schedules.set_repository(name, defined.target, Some(repository.id())).await?;
+    // At feature level 5, only the target remembers its repository.
+    if defined.terms.is_none() && defined.repository.is_none() {
+        Schedules::of(cluster, timeout).set_repository(name, defined.target, Some(repository.id())).await?;
     }
     Ok(repository)
 }

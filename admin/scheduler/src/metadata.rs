@@ -40,7 +40,7 @@ async fn last_restore(cluster: &Cluster) -> Result<Option<Branch>> {
         let began = Moment { serial: VOLUME, time };
         return Ok(Some(Branch { id, parent: FIRST_BRANCH, cause: Cause::MetadataRestore, began, intact_until: None }));
     }
-    // Below feature level 4, only the volumes record a restore.
+    // Only the volumes record a restore that was made below feature level 4.
     let volumes = holdfast_admin::common::labelled_volumes(cluster).await?;
     let branches = volumes.iter().flat_map(|volume| Branches::of(&volume.labels).0);
     let last =

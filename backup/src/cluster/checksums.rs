@@ -3,8 +3,8 @@
 //! Times alone cannot prove that a file is unchanged: a mount may crash after it has overwritten data and before it has
 //! committed the time. The checksums cover that case, and cost no read of the data.
 //!
-//! A CRC of 32 bits is no proof either: data that includes its own CRC always has the same one. So
-//! the number of the last operation on each chunk counts too. Only that lets a changed file's other chunks be skipped.
+//! A CRC of 32 bits is no proof either: data that includes its own CRC always has the same one. So the number of the
+//! last operation on each chunk counts too. Only that lets a changed file's other chunks be skipped.
 
 use super::session::{LEADER_TIMEOUT, ask_map};
 use crate::format::SEGMENT_BYTES;

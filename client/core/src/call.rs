@@ -195,8 +195,8 @@ pub enum Call {
         parent: InodeId,
         /// Its name.
         name: FileName,
-        /// The directory that the caller has found there. From feature level 3, the call fails with `Moved` if that
-        /// one now has another name. `RenameMode::ReplaceFound` does the same for a rename.
+        /// The directory that the caller has found there. The call fails with `Moved` if that one now has another
+        /// name. `RenameMode::ReplaceFound` does the same for a rename.
         found: Option<InodeId>,
     },
     /// Renames. A replaced inode that is open here stays usable. Reply: `Done`.
@@ -227,7 +227,7 @@ pub enum Call {
         mode: OpenMode,
     },
     /// A process is about to run the file. Until the handle is released, other hosts cannot write to it. Fails with
-    /// `TextBusy` if one has it open for writing. Below feature level 3 it does nothing. Reply: `Done`.
+    /// `TextBusy` if one has it open for writing. Reply: `Done`.
     Execute {
         /// A handle for reading.
         handle: HandleId,
@@ -346,7 +346,7 @@ pub enum Call {
         mode: ZeroMode,
     },
     /// Preallocates a range, so that neither the volume's limit nor a full pool refuses writes to it. The size
-    /// and the content stay. Below feature level 2 it does nothing. Reply: `Done`.
+    /// and the content stay. Reply: `Done`.
     Allocate {
         /// The handle.
         handle: HandleId,

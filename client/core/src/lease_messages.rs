@@ -1,4 +1,4 @@
-//! Translates between grants, recalls and releases and the frozen messages that [`holdfast_wire::lease`]  lists.
+//! Translates between grants, recalls and releases and the frozen messages that [`holdfast_wire::lease`] lists.
 
 use crate::lease::State;
 use crate::recovery_journal::{Key, Kind};

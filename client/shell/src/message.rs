@@ -112,7 +112,6 @@ impl Message {
             (_, Some(trouble)) => Cause { server, stage: trouble.stage(), took },
             (Some(_), None) => Cause { server, stage: "network", took: on_the_way },
             (None, None) if self.is_held => Cause { server, stage: Stage::Held.name(), took },
-            // Release 0.1.0 reports no stages.
             (None, None) => Cause { server, stage: "unknown", took },
         }
     }

@@ -6,7 +6,7 @@ use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::pools::Pools;
 use std::time::Duration;
 
-/// The pools. A leader of an earlier release reports none.
+/// The pools.
 ///
 /// # Errors
 /// [`RequestError`] if no leader answers, or the credential may not see the status.

@@ -84,12 +84,11 @@ impl<'a> Schedules<'a> {
         self.ask(ScheduleRequest::UseRepository(used)).await.map(drop)
     }
 
-    /// The id of the repository that each target remembers. `None` below feature level 3.
-    pub async fn repositories(self) -> Result<Option<BTreeMap<String, String>>, RequestError> {
-        match self.ask_if_available(ScheduleRequest::Repositories).await? {
-            Some(Response::Schedules(ScheduleAnswer::Repositories(all))) => Ok(Some(all)),
-            Some(other) => Err(unexpected(&other)),
-            None => Ok(None),
+    /// The id of the repository that each target remembers.
+    pub async fn repositories(self) -> Result<BTreeMap<String, String>, RequestError> {
+        match self.ask(ScheduleRequest::Repositories).await? {
+            Response::Schedules(ScheduleAnswer::Repositories(all)) => Ok(all),
+            other => Err(unexpected(&other)),
         }
     }
 
@@ -103,12 +102,11 @@ impl<'a> Schedules<'a> {
         self.ask(ScheduleRequest::SetRepository { name: name.into(), target, repository }).await.map(drop)
     }
 
-    /// The tasks that belong to targets. There are none below feature level 3.
+    /// The tasks that belong to targets.
     pub async fn of_targets(self) -> Result<Vec<TaskStatus>, RequestError> {
-        match self.ask_if_available(ScheduleRequest::TargetTasks).await? {
-            Some(Response::Schedules(ScheduleAnswer::Tasks(all))) => Ok(all),
-            Some(other) => Err(unexpected(&other)),
-            None => Ok(Vec::new()),
+        match self.ask(ScheduleRequest::TargetTasks).await? {
+            Response::Schedules(ScheduleAnswer::Tasks(all)) => Ok(all),
+            other => Err(unexpected(&other)),
         }
     }
 
@@ -117,7 +115,7 @@ impl<'a> Schedules<'a> {
         self.ask(ScheduleRequest::SetTargetTask { name: name.into(), task, rules }).await.map(drop)
     }
 
-    /// All standbys, by volume id. There are none below feature level 3.
+    /// All standbys, by volume id.
     pub async fn standbys(self) -> Result<Vec<StandbyStatus>, RequestError> {
         let mut all: Vec<StandbyStatus> = Vec::new();
         loop {
@@ -212,10 +210,9 @@ impl<'a> Schedules<'a> {
     }
 
     async fn standby_page(self, after: VolumeId) -> Result<Vec<StandbyStatus>, RequestError> {
-        match self.ask_if_available(ScheduleRequest::Standbys { after }).await? {
-            Some(Response::Schedules(ScheduleAnswer::Standbys(page))) => Ok(page),
-            Some(other) => Err(unexpected(&other)),
-            None => Ok(Vec::new()),
+        match self.ask(ScheduleRequest::Standbys { after }).await? {
+            Response::Schedules(ScheduleAnswer::Standbys(page)) => Ok(page),
+            other => Err(unexpected(&other)),
         }
     }
 

@@ -104,7 +104,7 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         placement: &Placement,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// The pools. A leader of an earlier release reports none.
+    /// The pools.
     fn pools(&self) -> impl Future<Output = Result<Pools, Refusal>> + Send;
 
     /// A volume, if there is one.
@@ -188,8 +188,8 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     /// The cluster's nodes, disks and sessions.
     fn status(&self) -> impl Future<Output = Result<ClusterStatus, Refusal>> + Send;
 
-    /// The leader's findings; `None` from release 0.1.0, which makes none.
-    fn health(&self) -> impl Future<Output = Result<Option<Health>, Refusal>> + Send;
+    /// The leader's findings.
+    fn health(&self) -> impl Future<Output = Result<Health, Refusal>> + Send;
 }
 
 impl From<RequestError> for Refusal {
@@ -370,9 +370,11 @@ impl Cluster for holdfast_client::Cluster {
         Ok(all.iter().any(|known| known.scope == scope && known.standing == CredentialState::Valid))
     }
 
-    async fn health(&self) -> Result<Option<Health>, Refusal> {
+    async fn health(&self) -> Result<Health, Refusal> {
         match self.request(ShardId::CLUSTER, Request::StatusV2, PATIENCE).await {
-            Ok(Response::StatusV2(status)) => Ok(status.extensions.get().ok().flatten()),
+            Ok(Response::StatusV2(status)) => {
+                status.extensions.get().ok().flatten().map_or_else(|| odd(&Response::StatusV2(status)), Ok)
+            }
             Ok(other) => odd(&other),
             Err(error) => Err(error.into()),
         }

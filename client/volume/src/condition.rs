@@ -1,7 +1,6 @@
 //! A volume's health as its users see it, from the cluster's findings.
 
 use holdfast_types::PoolId;
-use holdfast_wire::admin::ClusterStatus;
 use holdfast_wire::health::{Finding, Health, Severity, VOLUME_FULL};
 use holdfast_wire::pools::Pools;
 
@@ -19,35 +18,15 @@ pub struct Condition {
 
 /// The health of all volumes at one moment.
 #[derive(Clone, Debug)]
-pub enum Conditions {
-    /// The leader's assessment.
-    Assessed(Health, Pools),
-    /// The condition of every volume, under a leader of release 0.1.0.
-    Common(Condition),
+pub struct Conditions {
+    pub(crate) health: Health,
+    pub(crate) pools: Pools,
 }
 
 impl Conditions {
-    /// From the counts of groups, which a leader of any release reports.
-    pub(crate) fn of_status(status: &ClusterStatus) -> Self {
-        let all = status.groups_total;
-        let degraded = status.groups_degraded;
-        let waiting = status.groups_waiting;
-        let message = if waiting > 0 {
-            format!("{waiting} of {all} groups have too few copies: writes to them wait until a storage node is back")
-        } else if degraded > 0 {
-            format!("usable; {degraded} of {all} groups have too few replicas and are being repaired")
-        } else {
-            "all data is fully replicated".into()
-        };
-        Self::Common(Condition { abnormal: waiting > 0, message })
-    }
-
     /// The condition of the volume with this name, in this pool.
     pub fn of(&self, volume: &str, pool: PoolId) -> Condition {
-        let mut findings: Vec<&Finding> = match self {
-            Self::Assessed(health, pools) => health.affecting(volume, pools.numbered(pool)).collect(),
-            Self::Common(condition) => return condition.clone(),
-        };
+        let mut findings: Vec<&Finding> = self.health.affecting(volume, self.pools.numbered(pool)).collect();
         let fails_calls = |finding: &Finding| finding.severity == Severity::Unavailable || finding.code == VOLUME_FULL;
         findings.sort_by_key(|finding| !fails_calls(finding));
         let texts =
@@ -82,7 +61,7 @@ mod tests {
             finding(VOLUME_FULL, "volume a", Severity::Warning),
         ];
         let conditions =
-            Conditions::Assessed(Health { findings: findings.clone(), ..Health::default() }, Pools::default());
+            Conditions { health: Health { findings: findings.clone(), ..Health::default() }, pools: Pools::default() };
         let a = conditions.of("a", PoolId::DEFAULT);
         let b = conditions.of("b", PoolId::DEFAULT);
         assert!(a.abnormal && a.message.starts_with("about volume a [volume_full]; about storage node 1"), "{a:?}");
@@ -96,7 +75,7 @@ mod tests {
             nodes_needed: 3,
             space: None,
         };
-        let conditions = Conditions::Assessed(Health { findings, ..Health::default() }, Pools(vec![hdd]));
+        let conditions = Conditions { health: Health { findings, ..Health::default() }, pools: Pools(vec![hdd]) };
         assert!(conditions.of("b", PoolId::DEFAULT).abnormal && !conditions.of("b", PoolId(1)).abnormal);
     }
 }

@@ -8,7 +8,7 @@ use holdfast_types::{
 };
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SessionState, SessionStatus};
 use holdfast_wire::credential::Publication;
-use holdfast_wire::health::Health;
+use holdfast_wire::health::{CLUSTER, Finding, GROUPS_BLOCKED, Health, Severity};
 use holdfast_wire::lineage::{self, SNAPSHOT_LABEL, VOLUME_LABEL};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::places::FormerPlaces;
@@ -456,8 +456,20 @@ impl Cluster for FakeCluster {
         .await
     }
 
-    async fn health(&self) -> Result<Option<Health>, Refusal> {
-        self.ask(|_| Ok(None)).await
+    async fn health(&self) -> Result<Health, Refusal> {
+        self.ask(|state| {
+            let blocked = (state.groups_waiting > 0).then(|| Finding {
+                code: GROUPS_BLOCKED.into(),
+                subject: CLUSTER.into(),
+                severity: Severity::Unavailable,
+                summary: format!("{} of 8 groups have too few copies", state.groups_waiting),
+                effect: "Writes to them wait.".into(),
+                action: String::new(),
+                since: None,
+            });
+            Ok(Health { findings: Vec::from_iter(blocked), ..Health::default() })
+        })
+        .await
     }
 
     async fn status(&self) -> Result<ClusterStatus, Refusal> {

@@ -437,12 +437,9 @@ impl<C: Cluster> Volumes<C> {
     /// # Errors
     /// When the cluster does not answer.
     pub async fn conditions(&self) -> Result<Conditions, VolumeError> {
-        Ok(match self.cluster.health().await.map_err(|refusal| refusal.about(""))? {
-            Some(health) => {
-                Conditions::Assessed(health, self.cluster.pools().await.map_err(|refusal| refusal.about(""))?)
-            }
-            None => Conditions::of_status(&self.cluster.status().await.map_err(|refusal| refusal.about(""))?),
-        })
+        let about = |refusal: Refusal| refusal.about("");
+        let health = self.cluster.health().await.map_err(about)?;
+        Ok(Conditions { health, pools: self.cluster.pools().await.map_err(about)? })
     }
 
     /// Whether writes to some of a volume's groups wait for storage nodes.
@@ -452,7 +449,7 @@ impl<C: Cluster> Volumes<C> {
     pub async fn writes_wait(&self, name: &str) -> Result<bool, VolumeError> {
         let about = |refusal: Refusal| refusal.about(name);
         Ok(self.cluster.status().await.map_err(about)?.groups_waiting > 0
-            && self.cluster.health().await.map_err(about)?.is_none_or(|health| health.blocks(Some(name))))
+            && self.cluster.health().await.map_err(about)?.blocks(Some(name)))
     }
 
     /// The mounts of a volume.

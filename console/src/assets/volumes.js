@@ -19,7 +19,7 @@ const STANDBY_TONES = { following: "good", starting: "busy", behind: "warn", hel
 const muted = (text) => h("span.muted", {}, text);
 const link = (volume, text = name(volume)) => h("a", { href: linkTo("volumes", { name: volume }) }, text);
 const since = (date) => h("span", { title: time(Date.parse(date)) }, ago(date));
-const health = (volume) => badge(HEALTH_TONES[volume.health] ?? "plain", volume.health ?? "unknown");
+const health = (volume) => badge(HEALTH_TONES[volume.health], volume.health);
 
 function replicas({ replicas_in_sync: present, replicas_wanted: wanted }) {
   const text = `${present} of ${wanted}`;

@@ -247,7 +247,7 @@ pub fn pause(trust: &Trust) -> Duration {
     }
 }
 
-/// Asks a metadata server, if it is connected .
+/// Asks a metadata server, if it is connected.
 pub async fn ask(server: &Peer, request: AuthorityRequest) -> Option<AuthorityAnswer> {
     server.build()?;
     let message = AdminRequest::Authority(request).encode();

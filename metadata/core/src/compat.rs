@@ -1,4 +1,4 @@
-//! What the previous release can read. The simulator checks that nothing else is written before an upgrade is finalized.
+//! What the previous release can read. The simulator checks that an unfinalized upgrade writes nothing else.
 
 use crate::command::{
     ClusterCommand, Command, FamilyCommand, HostCommand, MoveCommand, Proposal, ScheduleCommand, ShardCommand,

@@ -1,11 +1,11 @@
 //! The gate before a cluster of an earlier release, whose feature level is below [`Level::LOWEST`].
 //!
 //! ```text
-//! replay the logs ──▶ elect leaders ──▶ closed ──`admin upgrade finalize`──▶ shard 0 at the lowest level ──▶ each other shard
+//! replay the logs ──▶ elect leaders ──▶ closed ──`admin upgrade finalize`──▶ shard 0 opens ──▶ each other shard
 //! ```
-//! The leaders behind a closed gate serve nothing and do no work of their own, so the earlier release can still open the
-//! directories. Raising the level ends that way back, which is why it needs the operator's word. It needs only a Raft
-//! majority, because every peer that can connect speaks the new level.
+//! The leaders behind a closed gate serve nothing and do no work of their own, so the earlier release can still open
+//! the directories. Raising the level ends that way back, which is why it needs the operator's word. It needs only a
+//! Raft majority, because every peer that can connect speaks the new level.
 //!
 //! Invariants:
 //! * Outside `apply`, no code has to know a level below the lowest.

@@ -1,8 +1,8 @@
 //! The changes that earlier releases have made to the rules of `apply`.
 //!
-//! After a power cut, each server replays its log from its own index. A command must then have the effect that it had when
-//! it was acknowledged, so `apply` keeps the rules of every feature level. The [gate](crate::gate) keeps all other code
-//! from meeting a level below [`Level::LOWEST`].
+//! After a power cut, each server replays its log from its own index. A command must then have the effect that it had
+//! when it was acknowledged, so `apply` keeps the rules of every feature level. The [gate](crate::gate) keeps all other
+//! code from meeting a level below [`Level::LOWEST`].
 //!
 //! Invariants:
 //! * Only `apply` and its checker name a [`Revision`]. `tests/tidy.rs` lists their files.

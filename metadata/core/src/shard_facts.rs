@@ -60,9 +60,7 @@ impl<'a> ShardFacts<'a> {
 
     /// The number of a volume's files that a metadata restore has marked, if it has any.
     pub(crate) fn lost_files(self, id: VolumeId) -> Option<u64> {
-        let Some(Fact::Count(count)) = self.get(id.shard(), Subject::LostFiles(id)) else {
-            return None;
-        };
+        let Fact::Count(count) = self.get(id.shard(), Subject::LostFiles(id))? else { return None };
         Some(count)
     }
 

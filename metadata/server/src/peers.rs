@@ -155,7 +155,7 @@ impl Peers {
 
     /// Sends requests to storage nodes, each batch in one call. Every answer becomes an input.
     pub fn chunks(&mut self, jobs: Vec<ChunkJob>) {
-        // Only the requests of a batch share a floor, and the core makes batches only at feature level 2.
+        // Only the requests of a batch share a floor.
         for call in envelope::pack(jobs, |job| (job.enclosed.request.floor, &job.enclosed)) {
             let Some(first) = call.first() else { continue };
             let peer = self.storage_peer(first.node, &first.address);

@@ -212,7 +212,7 @@ impl Control {
         });
     }
 
-    /// Sends a report to each connected server , without waiting for answers.
+    /// Sends a report to each connected server, without waiting for answers.
     pub fn tell(&self, report: &AdminRequest) {
         for (_, peer) in self.known() {
             if peer.build().is_some() {

@@ -52,7 +52,7 @@ pub async fn run(cluster: &Cluster, command: UpgradeCommand, prompt: Prompt, out
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails beside a running cluster or a mount that this release cannot work with, and names it. A stopped cluster passes.
+/// Fails beside a running cluster or a mount that is too old for this release, and names it. A stopped cluster passes.
 pub async fn refuse_too_old(cluster: &Cluster) -> Result<()> {
     let probe =
         |cluster: Cluster, id| async move { Some((id, cluster.build_of(&Member::Metadata(id), PROBE_TIMEOUT).await?)) };

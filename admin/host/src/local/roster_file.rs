@@ -1,8 +1,8 @@
 //! The roster and the tokens in the first host's directory, in the form of release 0.3.0.
 //!
 //! They are there only until the metadata service can take them: from `host create` to the first start, or until a
-//! cluster of that release serves again.  A process that
-//! changes the tokens or hands the files over holds [`HostDir::lock_own`].
+//! cluster of that release serves again. A process that changes the tokens or hands the files over holds
+//! [`HostDir::lock_own`].
 
 use crate::local::host_dir::{self, HostDir};
 use crate::protocol::Failure;

@@ -1,4 +1,4 @@
-//! The hand-over from `client-1`, the credential that all hosts share below feature level 4, to a host's own.
+//! The hand-over from `client-1`, the credential that all hosts of release 0.3.0 shared, to a host's own.
 //!
 //! A mount's next worker reads these files again, and can continue the session only with the credential that opened it.
 //! So while a mount uses a valid credential, the new certificate waits in `host/client/`. The agent or the next

@@ -38,7 +38,7 @@ struct Requested {
 
 #[derive(Default)]
 pub(crate) struct Blocks {
-    /// The cluster has feature level 2.
+    /// The mount has its first map.
     is_enabled: bool,
     /// Blocks that count, or were sent as part of the tail.
     known: RangeSet,

@@ -11,7 +11,7 @@
 //! | shared mount | `write` waits until the bytes are reserved | as above |
 //!
 //! * Under the volume lease, only this mount uses up the free space. Acknowledged writes may exceed a limit that is
-//!   lowered meanwhile. Below feature level 2 they may not, so `close` waits for their reservation.
+//!   lowered meanwhile.
 //! * The session has a share of the pool ([`VolumeUsage::pool_share`]), to which overwrites are charged too. The share
 //!   is not reserved, so it is not trusted while the pool is low: nearly full, or filling fast. What the pool
 //!   refuses all the same is kept (`ops/writing/full_pool.rs`).

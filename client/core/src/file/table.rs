@@ -65,7 +65,7 @@ pub(crate) struct Files {
     awaited: Cell<InodeId>,
     versions: u64,
     request_bytes: u64,
-    /// The cluster has feature level 2.
+    /// The mount has its first map.
     counts_blocks: bool,
 }
 

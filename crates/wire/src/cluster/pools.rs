@@ -44,7 +44,7 @@ impl Placement {
     }
 }
 
-/// The pools, with the default pool first: an extension of the cluster's status. Earlier releases report none.
+/// The pools, with the default pool first: an extension of the cluster's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pools(pub Vec<PoolStatus>);
 

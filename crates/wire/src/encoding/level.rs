@@ -2,8 +2,8 @@
 //!
 //! The same numbers have two uses. A build speaks a range of *protocol levels* ([`crate::build::Build`]). A cluster has
 //! one replicated *feature level*, and nothing that needs a higher level is proposed or stored.
-//! A build serves two levels: that of the previous release, [`Level::LOWEST`], and its own. Code asks for what the newer
-//! one adds by name, as a [`Feature`].
+//! A build serves two levels: that of the previous release, [`Level::LOWEST`], and its own. Code asks for what the
+//! newer one adds by name, as a [`Feature`].
 //!
 //! Invariants:
 //! * A cluster's feature level only rises, and only while every server speaks the new level.

@@ -125,8 +125,8 @@ pub struct SetAttributes {
 /// which another host may have set. Linux never gives a file this time.
 pub const MTIME_UNCHANGED: Timestamp = Timestamp { seconds: i64::MIN, nanos: 1 };
 
-/// A flag in [`SetAttributes::mode`]: both set-id bits are cleared from the file's current mode, and the rest stays. It
-/// needs feature level 3. The other bits are the expected result, which a client sends without the flag below that level.
+/// A flag in [`SetAttributes::mode`]: both set-id bits are cleared from the file's current mode, and the rest stays.
+/// The other bits are the expected result.
 pub const ONLY_CLEARS_SET_IDS: u16 = 0x8000;
 
 impl SetAttributes {

@@ -31,7 +31,7 @@ impl ClusterStatusV2 {
         self.extensions.get().ok().flatten().unwrap_or_default()
     }
 
-    /// The pools. A leader of an earlier release reports none.
+    /// The pools.
     pub fn pools(&self) -> Pools {
         self.extensions.get().ok().flatten().unwrap_or_default()
     }

@@ -80,7 +80,7 @@ impl Rules {
         self.0.keys().filter_map(|when| if let When::At(cron) = when { Some(cron) } else { None })
     }
 
-    /// Whether a rule names times of day, which needs feature level 3.
+    /// Whether a rule names times of day.
     pub fn has_times(&self) -> bool {
         self.times().next().is_some()
     }
@@ -297,7 +297,7 @@ impl Schedule {
         }
     }
 
-    /// Whether it names times of day, which needs feature level 3.
+    /// Whether it names times of day.
     pub fn has_times(&self) -> bool {
         self.snapshots.iter().chain(self.backups.iter().map(|(rules, _)| rules)).any(Rules::has_times)
     }

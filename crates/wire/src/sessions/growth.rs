@@ -1,5 +1,4 @@
-//! The announcement of new file sizes to the mounts that have those files open (docs/design/overview.md). Needs feature
-//! level 3.
+//! The announcement of new file sizes to the mounts that have those files open (docs/design/overview.md).
 
 use holdfast_types::{InodeId, LogIndex};
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 //!
 //! [`assess`] is a function of an [`Observation`]. Shard 0's leader calls it for status, metrics, logs and events.
 //! Each server adds its findings about itself ([`Code::OWN`]).
-//! `holdfast admin status` adds what only a caller can see ([`of_probes`]), and assesses a leader of release 0.1.0.
+//! `holdfast admin status` adds what only a caller can see ([`of_probes`]).
 //! The commands that start, replace or add a server depend on what runs it, so `holdfast admin` adds those too.
 //!
 //! Invariant: no two findings of an assessment have the same code and subject.

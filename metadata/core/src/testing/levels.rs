@@ -1,5 +1,5 @@
-//! The feature level: where a cluster starts, the gate before an older one, when the level may rise, and what happens to
-//! older servers afterwards.
+//! The feature level: where a cluster starts, the gate before an older one, when the level may rise, and what happens
+//! to older servers afterwards.
 
 use super::sessions::renew;
 use super::{World, envelope, outcome};

@@ -1,4 +1,4 @@
-//! The repository that a backup target remembers, its tasks, and what else schedules need feature level 3 for.
+//! The repository that a backup target remembers, and its tasks.
 
 use super::levels::formed_with;
 use super::schedules::work;

@@ -665,7 +665,6 @@ impl VolumesLead {
                 InspectionRequest::Versions { inodes } => crate::fsck::inode_versions(&**cx.volumes.table(), &inodes)
                     .map(Response::InodeVersions)
                     .map_err(|reason| MetadataError::Unavailable { reason }),
-                // A backup of the metadata asks about no inode, only to learn the leader's log index.
                 InspectionRequest::Inodes { inodes } => crate::fsck::inodes(&**cx.volumes.table(), &inodes)
                     .map(Response::Inodes)
                     .map_err(|reason| MetadataError::Unavailable { reason }),

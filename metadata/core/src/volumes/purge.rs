@@ -9,7 +9,7 @@
 //!   request in flight, each request's floor refuses all earlier ones, and sequences rise from leader to leader. A trim
 //!   ends with a no-op request. Once the group has answered that, it accepts no earlier copy.
 //!   Each shard has a session of its own, and so its own floor in each group.
-//! * From feature level 2, a batch of purges counts as a group's one request (`dispatch.rs`). Nothing else is batched.
+//! * A batch of purges counts as a group's one request (`dispatch.rs`). Nothing else is batched.
 //! * A leader that has used up its term's sequences steps down.
 //! * A leader that is unaware that it was deposed must not trim a range that its successor has trimmed and clients have
 //!   rewritten. So the map records the term of each shard's leader, and a leader sends nothing until it does. Every

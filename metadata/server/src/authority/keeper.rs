@@ -390,7 +390,7 @@ impl Keeper {
             if let Some(Answer::Custody(theirs)) =
                 renewal::ask(&peer, Request::Exchange(Box::new(own.clone()), report)).await
             {
-                // A member shares keys only from level 2. A server that has yet to apply that level cannot use them.
+                // A member shares keys only once the gate is open. A server that has yet to apply that cannot use them.
                 let is_behind = theirs.signing.is_some() && !self.is_enabled();
                 heard.extend(theirs.signing.as_ref().map(|signing| (id, signing.trust.clone())));
                 self.merge(*theirs);

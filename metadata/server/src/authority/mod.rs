@@ -5,7 +5,7 @@
 //! * The server acts for others only while it is *current*: it leads shard 0 or has just heard from the leader.
 //!   Otherwise its age could be far behind, and what it signs would be expired already.
 //! * A certificate leaves the server only after shard 0 has recorded its key, so no retirement can lock its holder out.
-//! * It does nothing below feature level 2, where certificates cannot be revoked and a rollback is possible.
+//! * It does nothing behind a closed gate, where a return to the earlier release is possible.
 
 mod keeper;
 mod records;

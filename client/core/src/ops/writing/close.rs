@@ -1,6 +1,6 @@
 //! `close(2)`, and the end of a file's use.
 //!
-//! Invariant, from feature level 3: once `close` has returned, a crash leaves the file as it was at some `close`. It
+//! Invariant: once `close` has returned, a crash leaves the file as it was at some `close`. It
 //! leaves a new file whole or absent. So `close` waits for the writes, unless one commit or one request to storage
 //! brings them all. That step then takes its place in [the order of the mount's changes](crate::order).
 

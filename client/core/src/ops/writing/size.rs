@@ -59,7 +59,7 @@ pub(in crate::ops) fn advance(
     let Some(file) = data.files.get_mut(inode).filter(is_free) else { return };
     let stored_end = file.stored_end();
     match policy.next_step(file) {
-        // The feature level decides how a write asks. The first map touches the file.
+        // How a write asks depends on the map. The first one touches the file.
         Some(Step::Refresh) if !file.fresh.covers_all() && !cx.metadata.cluster.has_map() => {}
         Some(Step::Refresh) => {
             // Other hosts may hold the file, so the writes that wait for this answer must take it first.
@@ -251,7 +251,7 @@ pub(in crate::ops) fn on_reserved(
     }
 }
 
-/// An ordinary reservation follows, whose answer is final. Below feature level 2 it is refused again.
+/// An ordinary reservation follows, whose answer is final.
 pub(in crate::ops) fn on_overdrawn(files: &mut Files, space: &mut Space, inode: InodeId) {
     if let Some(file) = files.touch(inode) {
         file.queue.finish();

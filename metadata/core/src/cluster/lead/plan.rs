@@ -102,8 +102,8 @@ pub(super) fn require_ready(cx: &ClusterContext<'_>, nodes: &Nodes) -> Result<()
     if is_ready(cx, nodes) { Ok(()) } else { Err(leader_is_new()) }
 }
 
-/// Refuses a request for now, if the cluster has no feature level yet. It gets one when the pool forms, or from its first
-/// host.
+/// Refuses a request for now, if the cluster has no feature level yet. It gets one when the pool forms, or from its
+/// first host.
 pub(super) fn require_level(cx: &ClusterContext<'_>) -> Result<(), MetadataError> {
     if cx.replica.machine.level() >= Level::LOWEST {
         return Ok(());

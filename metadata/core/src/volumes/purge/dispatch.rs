@@ -1,6 +1,6 @@
 //! Sends the jobs' requests to their groups, and tracks them until they are answered.
 //!
-//! * A group has at most one *batch* in flight. That is one request, or from feature level 2 several purges.
+//! * A group has at most one *batch* in flight. That is one request, or several purges.
 //! * A batch's sequences are above all earlier ones, and its floor is the lowest of them. So it refuses every earlier
 //!   batch, and its own requests may arrive and be answered in any order.
 //! * If any request of a batch fails, the group rests. It then gets single requests until one succeeds.
