@@ -1,6 +1,5 @@
 //! Connections to the other metadata servers, and to storage nodes for chunk deletes and truncations.
 
-use crate::compat;
 use bytes::Bytes;
 use holdfast_metadata_core::{ChunkFailure, Input};
 use holdfast_rpc::chunks::{self, Caller, Outgoing};
@@ -147,7 +146,7 @@ impl Peers {
         {
             tracing::debug!(%to, error, "a removed metadata server is unreachable");
         }
-        if let Some(peer) = self.servers.get(&to).filter(|peer| compat::may_send(peer.build(), message))
+        if let Some(peer) = self.servers.get(&to)
             && let Err(error) = peer.cast_traced(Kind::Peer as u16, codec::encode(message), Bytes::new(), header)
         {
             tracing::trace!(%to, %error, "message to peer dropped");
@@ -156,7 +155,7 @@ impl Peers {
 
     /// Sends requests to storage nodes, each batch in one call. Every answer becomes an input.
     pub fn chunks(&mut self, jobs: Vec<ChunkJob>) {
-        // Only the requests of a batch share a floor, and the core makes batches only at feature level 2.
+        // Only the requests of a batch share a floor.
         for call in envelope::pack(jobs, |job| (job.enclosed.request.floor, &job.enclosed)) {
             let Some(first) = call.first() else { continue };
             let peer = self.storage_peer(first.node, &first.address);

@@ -11,7 +11,7 @@
 //! | shared mount | `write` waits until the bytes are reserved | as above |
 //!
 //! * Under the volume lease, only this mount uses up the free space. Acknowledged writes may exceed a limit that is
-//!   lowered meanwhile. Below feature level 2 they may not, so `close` waits for their reservation.
+//!   lowered meanwhile.
 //! * The session has a share of the pool ([`VolumeUsage::pool_share`]), to which overwrites are charged too. The share
 //!   is not reserved, so it is not trusted while the pool is low: nearly full, or filling fast. What the pool
 //!   refuses all the same is kept (`ops/writing/full_pool.rs`).
@@ -261,14 +261,8 @@ impl Space {
     pub fn promise(&mut self, file: &mut File, end: u64, leases: &Leases, is_limited: bool, level: Level) {
         let inode = file.inode();
         let is_unlimited = !self.is_outdated && !self.is_limited && !is_limited;
-        let may = match self.counts_volume(leases) {
-            true => is_unlimited || level.has(Feature::Overdrafts),
-            false => {
-                let may_overdraw = leases.covers(inode, Rights::CHANGE) || level.has(Feature::DelegatedOverdrafts);
-                is_unlimited && leases.is_held(inode) && may_overdraw
-            }
-        };
-        if may {
+        let may_overdraw = leases.covers(inode, Rights::CHANGE) || level.has(Feature::DelegatedOverdrafts);
+        if self.counts_volume(leases) || (is_unlimited && leases.is_held(inode) && may_overdraw) {
             let promised = self.promised.entry(inode).or_default();
             *promised = end.max(*promised);
             file.blocks.promise();

@@ -1,4 +1,4 @@
-//! Storage pools (docs/design/pools.md). Needs feature level 3.
+//! Storage pools (docs/design/pools.md).
 //!
 //! A storage node names the pool of each disk in a label. Every release stores a node's labels and puts them in the
 //! map, so the names need no new form of either.
@@ -44,7 +44,7 @@ impl Placement {
     }
 }
 
-/// The pools, with the default pool first: an extension of the cluster's status. Earlier releases report none.
+/// The pools, with the default pool first: an extension of the cluster's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pools(pub Vec<PoolStatus>);
 

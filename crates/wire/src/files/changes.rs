@@ -1,5 +1,5 @@
 //! The changes of a volume, as the leader tells them to the mounts that have the option `notify`
-//! (docs/design/notify.md). Needs feature level 5.
+//! (docs/design/notify.md).
 //!
 //! ```text
 //! writer ──mutations, ReportWrites──▶ the leader's feed ──AwaitChanges──▶ subscriber
@@ -250,11 +250,11 @@ pub enum Peek {
 }
 
 impl Peek {
-    /// What the cluster must have to answer it.
-    pub fn feature(&self) -> Feature {
+    /// The feature that the cluster must have to answer it.
+    pub fn feature(&self) -> Option<Feature> {
         match self {
-            Self::Lookup(_) | Self::Attributes(_) | Self::Settled(_) | Self::Entries { .. } => Feature::ChangeFeeds,
-            Self::Listing { .. } | Self::Closed(_) => Feature::DefaultNotify,
+            Self::Lookup(_) | Self::Attributes(_) | Self::Settled(_) | Self::Entries { .. } => None,
+            Self::Listing { .. } | Self::Closed(_) => Some(Feature::DefaultNotify),
         }
     }
 }

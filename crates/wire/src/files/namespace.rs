@@ -122,11 +122,11 @@ pub struct SetAttributes {
 }
 
 /// As the `mtime` of a size commit: the session has written nothing since its last commit, so the file keeps its time,
-/// which another host may have set. Linux never gives a file this time. It needs feature level 3.
+/// which another host may have set. Linux never gives a file this time.
 pub const MTIME_UNCHANGED: Timestamp = Timestamp { seconds: i64::MIN, nanos: 1 };
 
-/// A flag in [`SetAttributes::mode`]: both set-id bits are cleared from the file's current mode, and the rest stays. It
-/// needs feature level 3. The other bits are the expected result, which a client sends without the flag below that level.
+/// A flag in [`SetAttributes::mode`]: both set-id bits are cleared from the file's current mode, and the rest stays.
+/// The other bits are the expected result.
 pub const ONLY_CLEARS_SET_IDS: u16 = 0x8000;
 
 impl SetAttributes {
@@ -157,7 +157,7 @@ pub enum RenameMode {
     NoReplace,
     /// `RENAME_EXCHANGE`.
     Exchange,
-    /// `RENAME_WHITEOUT`: leaves a character device 0:0 with mode 0 under the old name. Needs feature level 2.
+    /// `RENAME_WHITEOUT`: leaves a character device 0:0 with mode 0 under the old name.
     Whiteout {
         /// False with `RENAME_NOREPLACE`.
         replace: bool,
@@ -167,7 +167,7 @@ pub enum RenameMode {
         gid: u32,
     },
     /// `Replace`, where the caller has found this directory at the target. Fails as
-    /// [`Mutation::RemoveFoundDirectory`] does. Needs feature level 3.
+    /// [`Mutation::RemoveFoundDirectory`] does.
     ReplaceFound(InodeId),
 }
 
@@ -299,7 +299,7 @@ pub enum Query {
         /// The session's kernel has the sizes that were announced up to this index.
         seen: LogIndex,
     },
-    /// Charges the volume's rate limits. Needs feature level 3. Answer: `Allowed`.
+    /// Charges the volume's rate limits. Answer: `Allowed`.
     Spent(crate::rates::Spent),
     // ---- feature level 4 ----
     /// Finds the files that no session can have written since their leases ended, and leases their data again.
@@ -776,80 +776,14 @@ impl Mutation {
         )
     }
 
-    /// The features that the cluster must have for this mutation, the oldest first.
-    pub fn features(&self) -> impl Iterator<Item = Feature> {
-        [
-            self.level_2_feature(),
-            self.level_3_feature(),
-            self.level_4_feature(),
-            self.level_5_feature(),
-            self.level_6_feature(),
-        ]
-        .into_iter()
-        .flatten()
-    }
-
-    fn level_2_feature(&self) -> Option<Feature> {
-        match self {
-            Self::Acquire { .. } | Self::Release { .. } => Some(Feature::WriteLeases),
-            Self::Count { .. } | Self::Resize { .. } => Some(Feature::BlockCounts),
-            Self::CommitSizes { .. } => Some(Feature::SizeCommitBatches),
-            _ => self.leaves_whiteout().then_some(Feature::Whiteouts),
-        }
-    }
-
-    fn level_3_feature(&self) -> Option<Feature> {
-        match self {
-            Self::Guard { .. } => Some(Feature::Guards),
-            Self::RemoveFoundDirectory { .. } | Self::Rename { mode: RenameMode::ReplaceFound(_), .. } => {
-                Some(Feature::ConditionalRemovals)
-            }
-            Self::Regain(_) => Some(Feature::Replay),
-            Self::TakeTurn { .. } => Some(Feature::Turns),
-            Self::Stage { .. } | Self::Rewrite { .. } | Self::Create { node: NewNode::Written(_), .. } => {
-                Some(Feature::StagedContent)
-            }
-            Self::SetAttributes { set, .. } | Self::Resize { set, .. } if set.only_clears_set_ids() => {
-                Some(Feature::RelativeModes)
-            }
-            Self::CommitSize { mtime: MTIME_UNCHANGED, .. } => Some(Feature::UntimedSizeCommits),
-            Self::CommitSizes { sizes } if sizes.iter().any(|size| size.mtime == MTIME_UNCHANGED) => {
-                Some(Feature::UntimedSizeCommits)
-            }
-            Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.level_3_feature()),
-            _ => None,
-        }
-    }
-
-    fn level_4_feature(&self) -> Option<Feature> {
-        match self {
-            Self::RegainShared(..) => Some(Feature::Footprints),
-            Self::CommitAndClose(_) => Some(Feature::SizedCloses),
-            Self::AsyncOps { changes, .. } if changes.iter().any(|change| change.mutation.is_link_or_xattr()) => {
-                Some(Feature::AsyncLinksAndXattrs)
-            }
-            _ => None,
-        }
-    }
-
-    fn level_5_feature(&self) -> Option<Feature> {
-        match self {
-            Self::SetXattr { name, .. } if name == crate::open::WAL_INDEX_XATTR => Some(Feature::GuardWaits),
-            Self::ReserveAppend { .. } => Some(Feature::Takings),
-            Self::RegainShared(_, footprint) if footprint.rule().is_some() => Some(Feature::Takings),
-            Self::FenceStrictly => Some(Feature::StrictFences),
-            Self::Declare(_) => Some(Feature::TrackedOverwrites),
-            _ => None,
-        }
-    }
-
-    fn level_6_feature(&self) -> Option<Feature> {
+    /// The feature that the cluster must have for this mutation.
+    pub fn feature(&self) -> Option<Feature> {
         match self {
             Self::Create { node: NewNode::PlainFile, .. } => Some(Feature::HeldNames),
             Self::TakeFile { .. }
             | Self::HonorPageGuards
             | Self::Guard { guard: Some(Guard::Pages(_) | Guard::Overwrites), .. } => Some(Feature::FileTurns),
-            Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.level_6_feature()),
+            Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.feature()),
             _ => None,
         }
     }
@@ -1068,21 +1002,21 @@ pub enum Outcome {
     },
     /// The result of each part of a `CommitSizes`, in order.
     SizesCommitted(Vec<Result<Attributes, NamespaceError>>),
-    /// Of `AwaitGrowth`. Needs feature level 3.
+    /// Of `AwaitGrowth`.
     Grown(Growth),
-    /// Of `Regain`. Needs feature level 3.
+    /// Of `Regain`.
     Regained(crate::replay::Regained),
-    /// Of `Stage`. Needs feature level 3.
+    /// Of `Stage`.
     Staged {
         /// The generation to write to.
         generation: Generation,
     },
-    /// Of `TakeTurn`: the session has the lease. Needs feature level 3.
+    /// Of `TakeTurn`: the session has the lease.
     Turn {
         /// The attributes of the directory or file.
         attributes: Attributes,
     },
-    /// Of `Spent`. Needs feature level 3.
+    /// Of `Spent`.
     Allowed(crate::rates::Allowance),
     // ---- feature level 4 ----
     /// Of `RegainShared`.

@@ -1,4 +1,4 @@
-//! The repository that a backup target remembers, its tasks, and what else schedules need feature level 3 for.
+//! The repository that a backup target remembers, and its tasks.
 
 use super::levels::formed_with;
 use super::schedules::work;
@@ -62,30 +62,6 @@ fn a_target_remembers_its_first_repository_until_it_moves_or_is_told_to_forget()
     define(&mut world, at("/b"));
     assert_eq!(remembered(&mut world), None);
     world.check();
-}
-
-#[test]
-fn no_repository_is_recorded_below_level_3() {
-    let mut world = formed_with(Build::RELEASE_0_2);
-    define(&mut world, at("/a"));
-    let refusal = set(&mut world, Caller::Admin, "/a", None);
-    assert!(matches!(&refusal, Err(MetadataError::Invalid { reason }) if reason.contains("level 3")), "{refusal:?}");
-}
-
-#[test]
-fn a_time_of_day_needs_level_3() {
-    for (mut world, is_allowed) in [(formed_with(Build::RELEASE_0_2), false), (World::formed(3, 3), true)] {
-        let mut labels = Default::default();
-        Schedule::parse(Some("0 2 * * *=1"), None, None).unwrap().write(&mut labels);
-        let create = Request::CreateVolume {
-            name: "scheduled".into(),
-            limits: Default::default(),
-            labels,
-            open: Default::default(),
-        };
-        let result = world.call_as(Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, create)).result;
-        assert_eq!(result.is_ok(), is_allowed, "{result:?}");
-    }
 }
 
 #[test]

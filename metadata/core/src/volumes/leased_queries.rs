@@ -12,11 +12,10 @@ use super::context::VolumesContext;
 use super::leases::{Place, Visibility};
 use super::leasing::{Leasing, view};
 use super::quiet::Quiet;
-use crate::{compat, replies};
+use crate::{lease_messages, replies};
 use holdfast_types::{InodeId, SessionId, Term, VolumeId, check};
 use holdfast_wire::lease::{Leased, Rights};
 use holdfast_wire::leased_query::{AnsweredAhead, LeasedOutcome, SMALL_DIRECTORY_ENTRIES};
-use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, MetadataError, Response};
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, Outcome, Query};
 use holdfast_wire::open::XATTR_PREFIX;
@@ -35,9 +34,7 @@ pub(super) fn answer(
     query: &Query,
 ) -> Option<Answer> {
     let leads_term = term == cx.volumes.term() && cx.liveness.is_leading() && cx.volumes.is_ready_to_lead();
-    if check!("a query without a lease of this term needs ReadIndex", !leads_term)
-        || !cx.volumes.machine.level().has(Feature::LeasedQueries)
-    {
+    if check!("a query without a lease of this term needs ReadIndex", !leads_term) {
         return None;
     }
     let row = cx.volumes.machine.sessions().get(&session)?;
@@ -61,7 +58,7 @@ pub(super) fn answer(
         let quiet_since = quiet.since(volume, session);
         Response::LeasedOutcome(Box::new(LeasedOutcome { outcome, quiet_since, ahead }))
     });
-    Some(compat::leases::with_grants(replies::answer(cx.volumes, None, result), leased, None))
+    Some(lease_messages::with_grants(replies::answer(cx.volumes, None, result), leased, None))
 }
 
 /// A result that no later leader can have outdated, and its read leases.

@@ -9,7 +9,7 @@
 //!   request in flight, each request's floor refuses all earlier ones, and sequences rise from leader to leader. A trim
 //!   ends with a no-op request. Once the group has answered that, it accepts no earlier copy.
 //!   Each shard has a session of its own, and so its own floor in each group.
-//! * From feature level 2, a batch of purges counts as a group's one request (`dispatch.rs`). Nothing else is batched.
+//! * A batch of purges counts as a group's one request (`dispatch.rs`). Nothing else is batched.
 //! * A leader that has used up its term's sequences steps down.
 //! * A leader that is unaware that it was deposed must not trim a range that its successor has trimmed and clients have
 //!   rewritten. So the map records the term of each shard's leader, and a leader sends nothing until it does. Every
@@ -49,7 +49,6 @@ use holdfast_types::{ChunkKey, GroupId, GroupRange, InjectedBug, SetId, Snapshot
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use holdfast_wire::family::Held as HeldSpace;
 use holdfast_wire::family::branch;
-use holdfast_wire::level::Feature;
 use holdfast_wire::loss::{ACCEPTED_MAX, Marks};
 use holdfast_wire::metadata::MetadataError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -198,7 +197,6 @@ impl Cleaner {
         cleared: Vec<ChunkKey>,
         forked: Vec<ChunkKey>,
     ) -> Result<(), MetadataError> {
-        cx.require(Feature::GivenUpBlocks)?;
         let machine = &cx.cluster.machine;
         let invalid = |reason: &str| Err(MetadataError::Invalid { reason: reason.into() });
         let Some(family) = machine.volumes.get(&volume).map(|row| row.record.family()) else {
@@ -349,7 +347,7 @@ impl Cleaner {
         let volumes = cx.volumes.machine.dropped().iter().filter(|(_, row)| **row == DroppedRow::Chunks);
         let volumes = volumes.map(|(volume, _)| (Target::Volume(*volume), volume_job(*volume, groups)));
         let surveys = cx.volumes.machine.families().values().filter(|row| self.surveys.is_due(row)).map(|row| {
-            let (survey, ops) = Survey::begin(row, cx.volumes.machine.level(), cx.now, cx.config.bugs);
+            let (survey, ops) = Survey::begin(row, cx.now, cx.config.bugs);
             let all = GroupRange::of(row.family.id, groups).ids();
             (Target::Family(row.family.id), ask_each(all, &ops, JobResult::Surveyed(survey)))
         });
@@ -476,8 +474,7 @@ impl Cleaner {
                 (_, JobResult::Measured(file)) => measured.push(file),
                 (Target::Family(id), JobResult::Surveyed(survey)) => {
                     leftovers.extend(survey.leftovers());
-                    let releases =
-                        self.surveys.finish(id, survey, cx.volumes.machine.level(), |id| families.contains_key(id));
+                    let releases = self.surveys.finish(id, survey, |id| families.contains_key(id));
                     swept.extend(releases.map(|releases| (id, releases)));
                 }
                 (

@@ -9,10 +9,10 @@
 //! * Files, buffered bytes, locks and handles are then restored. Each file is refreshed before it is used.
 
 use crate::call::{Call, Caller, Reopened};
-use crate::compat;
 use crate::effect::{Expired, Notice};
 use crate::file::{Guards, LateReleases, Mappings, MountLosses, Record, snapshot};
 use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SESSION};
+use crate::lease_messages;
 use crate::lock::{Owner, unlock_all};
 use crate::namespace::{AsyncLog, Staging};
 use crate::ops::caching::cache;
@@ -32,7 +32,6 @@ use crate::sink::{Calls, Sink, Timer, WaitFor};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::lease::{Grant, Rights, Scope};
-use holdfast_wire::level::Feature;
 use holdfast_wire::lock::{HeldLock, Lock, LockSpace};
 use holdfast_wire::metadata::{Answer, Request, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
@@ -121,14 +120,8 @@ pub(in crate::ops) fn advance(cx: &mut Context, data: &mut FileData, staging: &S
             session::attach(cx);
         }
     }
-    // Only the map tells whether the servers know write leases. Those of release 0.1.0 refuse a request that they
-    // cannot decode in the same way as when they stop, so it would be retried for ever.
     if cx.session.is_attached() && cx.metadata.cluster.has_map() && cx.recovery.begin_listing() {
-        if cx.metadata.cluster.has(Feature::WriteLeases) {
-            cx.requester().session_request(Request::Query(Query::ListLeases), SessionPurpose::ListLeases);
-        } else {
-            cx.recovery.on_leases(Vec::new());
-        }
+        cx.requester().session_request(Request::Query(Query::ListLeases), SessionPurpose::ListLeases);
     }
     if cx.recovery.may_finish() && cx.session.is_attached() {
         let unheld = restore(cx, data, sharing);
@@ -192,7 +185,7 @@ pub(crate) fn renew(cx: &mut Context, staging: &Staging) {
     // Staged content keeps the session from attaching until storage answers.
     let is_staging = staging.has_content() && !cx.session.is_attached();
     if cx.recovery.needs_renewal(is_staging) && !cx.session.renewal.awaits_records() {
-        let request = compat::read_renewal_request(cx.leases.last_recall());
+        let request = lease_messages::read_renewal_request(cx.leases.last_recall());
         let number = cx.requester().session_request(request, SessionPurpose::RecoveryRenew);
         cx.recovery.set_renewal(Some(number));
     }
@@ -201,7 +194,7 @@ pub(crate) fn renew(cx: &mut Context, staging: &Staging) {
 pub(in crate::ops) fn on_renewed(cx: &mut Context, staging: &Staging, answer: Answer) {
     cx.recovery.set_renewal(None);
     let is_new_leader = cx.leases.follow(answer.term);
-    let mut recalls = answer.result.map(compat::read_recalls).unwrap_or_default();
+    let mut recalls = answer.result.map(lease_messages::read_recalls).unwrap_or_default();
     cx.sink.expire_recalled(&recalls);
     cx.leases.accept_recalls(&mut recalls);
     if is_new_leader || !recalls.is_empty() {
