@@ -52,7 +52,7 @@ impl Credentials {
 
 /// The directories of inline markers and of credentials.
 #[derive(Clone, Debug)]
-pub(crate) struct Kept {
+pub(crate) struct KeptDirectories {
     inline: PathBuf,
     complete: PathBuf,
     credentials: PathBuf,
@@ -90,7 +90,7 @@ fn remove_directory(directory: &Path) {
     }
 }
 
-impl Kept {
+impl KeptDirectories {
     /// The files of one node of a cluster. `state` must survive a reboot; `run` need not.
     pub(crate) fn new(state: &Path, run: &Path, cluster: ClusterFile, node: &str) -> Self {
         let inline = state.join("inline");
@@ -247,8 +247,8 @@ pub(crate) mod tests {
         }
     }
 
-    fn kept(folder: &Path, authority: &Authority) -> Kept {
-        Kept::new(&folder.join("state"), &folder.join("run"), cluster(folder, authority), "a")
+    fn kept(folder: &Path, authority: &Authority) -> KeptDirectories {
+        KeptDirectories::new(&folder.join("state"), &folder.join("run"), cluster(folder, authority), "a")
     }
 
     pub(crate) fn issued(authority: &Authority) -> Issued {
@@ -288,7 +288,7 @@ pub(crate) mod tests {
         first.complete(&["csi-1".into(), "csi-2".into()]).expect("kept");
         assert!(first.begin_inline("csi-2").expect("kept") && !first.is_inline("csi-3"));
         let file = cluster(folder.path(), &authority);
-        let other = Kept::new(&folder.path().join("state"), &folder.path().join("run"), file, "b");
+        let other = KeptDirectories::new(&folder.path().join("state"), &folder.path().join("run"), file, "b");
         assert!(other.is_inline("csi-3"), "another node's volumes are others");
     }
 

@@ -2,7 +2,7 @@
 
 use crate::controller::{GENERATION, INSTANCE};
 use crate::group::{self, PodGroup};
-use crate::kept::{Credentials, Kept};
+use crate::kept::{Credentials, KeptDirectories};
 use crate::metrics::Metrics;
 use crate::params::{self, Inline, Wanted};
 use crate::proto::node_server::Node;
@@ -32,7 +32,7 @@ use tonic::{Request, Response, Status, async_trait};
 pub(crate) struct NodeService<C> {
     pub(crate) volumes: Volumes<C>,
     pub(crate) mounts: Mounts<C>,
-    pub(crate) kept: Kept,
+    pub(crate) kept: KeptDirectories,
     pub(crate) node: String,
     pub(crate) topology: Topology,
     pub(crate) inline_bytes_max: Option<u64>,

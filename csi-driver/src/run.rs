@@ -4,7 +4,7 @@ use crate::config::Config;
 use crate::controller::{ControllerService, DRIVER};
 use crate::group_controller::GroupControllerService;
 use crate::identity::IdentityService;
-use crate::kept::Kept;
+use crate::kept::KeptDirectories;
 use crate::metrics::Metrics;
 use crate::node::NodeService;
 use crate::proto::controller_server::ControllerServer;
@@ -107,7 +107,7 @@ async fn serve(
         Launcher::start(config.program.clone(), config.mounts_outlive, &config.state_dir, config.cluster.cluster)?
             .in_zone(config.zone.clone())
             .with_disk_cache(config.disk_cache.clone());
-    let kept = Kept::new(&config.state_dir, Path::new(RUN_DIR), config.cluster.clone(), &config.node_id);
+    let kept = KeptDirectories::new(&config.state_dir, Path::new(RUN_DIR), config.cluster.clone(), &config.node_id);
     if config.role.mounts() {
         let registering = tokio::spawn(register(volumes.clone(), config.node_id.clone(), kept.clone(), written));
         // If the cluster is up, register first, so that volumes can be published to this node as soon as it is ready.
@@ -196,7 +196,7 @@ pub async fn prune(cluster: Cluster, node: &str) -> Result<Vec<(String, Result<(
 pub(crate) async fn register<C: holdfast_volume::Cluster>(
     volumes: Volumes<C>,
     node: String,
-    kept: Kept,
+    kept: KeptDirectories,
     done: watch::Sender<bool>,
 ) -> Result<(), VolumeError> {
     while !*done.borrow() {
@@ -218,7 +218,11 @@ pub(crate) async fn register<C: holdfast_volume::Cluster>(
 }
 
 /// Marks the inline volumes that were created by a driver without markers.
-async fn mark_inline<C: holdfast_volume::Cluster>(volumes: &Volumes<C>, node: &str, kept: &Kept) -> Result<(), Status> {
+async fn mark_inline<C: holdfast_volume::Cluster>(
+    volumes: &Volumes<C>,
+    node: &str,
+    kept: &KeptDirectories,
+) -> Result<(), Status> {
     if kept.is_complete() {
         return Ok(());
     }

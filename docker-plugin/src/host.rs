@@ -23,7 +23,7 @@ const DIGITS: usize = 12;
 
 /// The file's content.
 #[derive(Debug, Serialize, Deserialize)]
-struct Kept {
+struct HostFile {
     /// Drawn at random, once.
     number: String,
     /// The boot id for which `node` is valid.
@@ -38,13 +38,13 @@ struct Kept {
 /// # Errors
 /// When the directory cannot be read or written.
 pub fn node_id(given: Option<String>, state: &Path, mounts: &Path, requests: &Requests) -> io::Result<String> {
-    let before: Option<Kept> = match std::fs::read(state.join(FILE)) {
+    let before: Option<HostFile> = match std::fs::read(state.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         // An unreadable file was torn by a power cut, which no mount survives.
         read => serde_json::from_slice(&read?).ok(),
     };
     let (number, held) = match before {
-        Some(Kept { number, boot, node }) => (number, (boot == requests.boot()).then_some(node)),
+        Some(HostFile { number, boot, node }) => (number, (boot == requests.boot()).then_some(node)),
         None => (std::fs::read_to_string(RANDOM)?.trim().to_owned(), None),
     };
     let node = match given.or(held) {
@@ -59,7 +59,7 @@ pub fn node_id(given: Option<String>, state: &Path, mounts: &Path, requests: &Re
     };
     crate::state_file::replace(
         &state.join(FILE),
-        &Kept { number, boot: requests.boot().to_owned(), node: node.clone() },
+        &HostFile { number, boot: requests.boot().to_owned(), node: node.clone() },
     )?;
     Ok(node)
 }

@@ -28,7 +28,7 @@ const PODMAN_ID: &str = "2f73349cfc4630255319c6c8dfc1b46a8996ace9d14d8e07563b165
 /// The file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Kept {
+struct RequestsFile {
     version: u32,
     /// The kernel's boot id.
     boot: String,
@@ -68,7 +68,7 @@ pub enum RequestsError {
 #[derive(Debug)]
 pub struct Requests {
     directory: PathBuf,
-    kept: Kept,
+    kept: RequestsFile,
     /// Volumes and ids that an earlier plugin process counted, and that the engine has not named since.
     inherited: BTreeSet<(String, String)>,
     /// Locks the directory until dropped.
@@ -96,11 +96,11 @@ impl Requests {
         let lock = File::create(&lock_path).map_err(failed("create", &lock_path))?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| RequestsError::Locked(directory.into()))?;
         let path = directory.join(FILE);
-        let nothing = Kept { version: VERSION, boot: boot.to_owned(), volumes: BTreeMap::new() };
+        let nothing = RequestsFile { version: VERSION, boot: boot.to_owned(), volumes: BTreeMap::new() };
         let kept = match std::fs::read(&path) {
             Ok(bytes) => {
                 let damaged = |reason| RequestsError::Damaged { path: path.clone(), reason };
-                let kept: Kept = serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
+                let kept: RequestsFile = serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
                 if kept.version != VERSION {
                     return Err(damaged(format!("it has version {}, this program knows {VERSION}", kept.version)));
                 }
@@ -202,7 +202,7 @@ impl Requests {
         if next == self.kept { Ok(()) } else { self.replace(next) }
     }
 
-    fn replace(&mut self, next: Kept) -> Result<(), RequestsError> {
+    fn replace(&mut self, next: RequestsFile) -> Result<(), RequestsError> {
         let path = self.directory.join(FILE);
         crate::state_file::replace(&path, &next).map_err(failed("write", &path))?;
         self.kept = next;

@@ -101,12 +101,12 @@ async fn connection<V: Volumes>(
 }
 
 /// The caller of one HTTP request.
-struct Waiting {
+struct HttpCaller {
     sender: oneshot::Sender<Answer>,
     engine: Option<Engine>,
 }
 
-impl Caller for Waiting {
+impl Caller for HttpCaller {
     fn has_gone(&self) -> bool {
         self.sender.is_closed()
     }
@@ -141,7 +141,7 @@ async fn call<V: Volumes>(
     tokio::spawn(async move {
         // The semaphore is never closed.
         let Ok(_permit) = calls.acquire_owned().await else { return };
-        let caller = Waiting { sender, engine };
+        let caller = HttpCaller { sender, engine };
         let answer = api::answer(&plugin, head.uri.path(), &body, &caller).await;
         // The handler has already dealt with a disconnected caller.
         let _ = caller.sender.send(answer);

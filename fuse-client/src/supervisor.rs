@@ -23,7 +23,7 @@ mod keeper;
 pub use keeper::Keeper;
 
 use crate::device::is_cut_off;
-use keeper::{Begin, DONE, Held, Said, receive, send_failure, send_kept};
+use keeper::{Begin, DONE, NamedDescriptors, Said, receive, send_failure, send_kept};
 use procfs_core::process::Stat;
 use procfs_core::{FromRead, VmStat};
 use rustix::fd::{AsFd, AsRawFd, OwnedFd};
@@ -183,7 +183,7 @@ fn pause(ends: u32, random: u64) -> Duration {
 pub async fn supervise(arguments: Vec<OsString>) -> std::io::Result<u8> {
     let mut signals = Signals::new()?;
     let mut program = Program { path: std::env::current_exe()?, newer: Vec::new(), on_trial: false, failure: None };
-    let mut held = Held::new();
+    let mut held = NamedDescriptors::new();
     let mut begin = Begin { supervisor: std::process::id(), ..Begin::default() };
     let mut ends_soon = 0u32;
     let mut ending = None;
@@ -249,12 +249,17 @@ pub async fn supervise(arguments: Vec<OsString>) -> std::io::Result<u8> {
 }
 
 /// Whether the mount is `fuseblk` and has left the mount table.
-fn is_detached(held: &Held) -> bool {
+fn is_detached(held: &NamedDescriptors) -> bool {
     held.keys().filter_map(|name| name.strip_prefix(NAMESPACE_OF)).any(|device| !holdfast_mounts::is_mounted(device))
 }
 
 /// Starts a worker and passes it the held descriptors.
-fn start(program: &Program, arguments: &[OsString], held: &Held, begin: &Begin) -> std::io::Result<(Child, OwnedFd)> {
+fn start(
+    program: &Program,
+    arguments: &[OsString],
+    held: &NamedDescriptors,
+    begin: &Begin,
+) -> std::io::Result<(Child, OwnedFd)> {
     let (ours, theirs) =
         rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     send_kept(ours.as_fd(), held.iter().map(|(name, descriptor)| (name.as_str(), descriptor.as_fd())))?;
@@ -270,7 +275,7 @@ fn start(program: &Program, arguments: &[OsString], held: &Held, begin: &Begin) 
 }
 
 /// Receives the descriptors that an exited worker had sent. Returns whether it has ended the mount without an error.
-fn take_out(socket: &OwnedFd, held: &mut Held) -> bool {
+fn take_out(socket: &OwnedFd, held: &mut NamedDescriptors) -> bool {
     let mut is_done = false;
     loop {
         match receive(socket.as_fd(), RecvFlags::DONTWAIT) {
@@ -330,7 +335,7 @@ impl Signals {
         socket: &OwnedFd,
         program: &mut Program,
         begin: &mut Begin,
-        held: &mut Held,
+        held: &mut NamedDescriptors,
     ) -> std::io::Result<(ExitStatus, bool)> {
         let begun = Instant::now();
         let mut upgraded = false;
@@ -413,7 +418,7 @@ mod tests {
     use super::*;
 
     /// The status of a worker whose main thread ends at once, and whose last thread exits with 3 after `seconds`.
-    async fn status_after_slow_exit(seconds: u32, mut held: Held) -> u8 {
+    async fn status_after_slow_exit(seconds: u32, mut held: NamedDescriptors) -> u8 {
         let script = format!(
             "import ctypes, os, threading; threading.Timer({seconds}, os._exit, [3]).start(); \
              ctypes.CDLL(None).pthread_exit(0)"
@@ -428,13 +433,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_last_worker_that_exits_slowly_keeps_its_status() {
-        assert_eq!(status_after_slow_exit(4, Held::new()).await, 3);
+        assert_eq!(status_after_slow_exit(4, NamedDescriptors::new()).await, 3);
     }
 
     #[tokio::test]
     async fn a_worker_with_a_stuck_thread_counts_as_killed() {
-        let device = Held::from([("device".to_owned(), File::open("/dev/null").expect("opened").into())]);
-        let statuses = tokio::join!(status_after_slow_exit(600, device), status_after_slow_exit(600, Held::new()));
+        let device = NamedDescriptors::from([("device".to_owned(), File::open("/dev/null").expect("opened").into())]);
+        let statuses =
+            tokio::join!(status_after_slow_exit(600, device), status_after_slow_exit(600, NamedDescriptors::new()));
         assert_eq!(statuses, (137, 137));
     }
 

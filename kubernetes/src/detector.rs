@@ -38,7 +38,7 @@ pub(crate) enum Sessions {
 
 /// What is known about a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum NodeVerdict {
     /// It has not been watched for long enough, or this process is cut off.
     Unknown,
     /// It renews its lease.
@@ -126,32 +126,32 @@ impl Detector {
         sources.into_iter().find(|(at, _)| fresh(*at, now).is_none()).map(|(_, source)| source)
     }
 
-    pub(crate) fn verdict(&self, now: Instant, node: &str) -> Verdict {
+    pub(crate) fn verdict(&self, now: Instant, node: &str) -> NodeVerdict {
         let seen = (fresh(self.leases_at, now), fresh(self.sessions_at, now), self.nodes.get(node));
-        let (Some(leases_at), Some(sessions_at), Some(watch)) = seen else { return Verdict::Unknown };
+        let (Some(leases_at), Some(sessions_at), Some(watch)) = seen else { return NodeVerdict::Unknown };
         let age = |watch: &Watch| leases_at - watch.unchanged_since;
         let is_stale = |watch: &Watch| age(watch) >= watch.pace.stale();
         if !is_stale(watch) {
-            return if watch.renewed { Verdict::Alive } else { Verdict::Unknown };
+            return if watch.renewed { NodeVerdict::Alive } else { NodeVerdict::Unknown };
         }
         let missed_renewal = watch.unchanged_since + watch.pace.renewal();
         let failed_by = match watch.mounts {
-            Mounts::Live => return Verdict::Working,
+            Mounts::Live => return NodeVerdict::Working,
             Mounts::Silent { since } if sessions_at - since >= CONFIRMATION => {
                 since.checked_sub(PARKED_AFTER).unwrap_or(since).clamp(watch.unchanged_since, missed_renewal)
             }
             Mounts::Unmounted if age(watch) >= watch.pace.stale_unmounted() => missed_renewal,
-            Mounts::Silent { .. } | Mounts::Unmounted => return Verdict::Unknown,
+            Mounts::Silent { .. } | Mounts::Unmounted => return NodeVerdict::Unknown,
         };
         // Leases that stop together turn stale at different times, so a count of stale ones would miss a mass failure.
         let survived = |other: &&Watch| other.renewed && other.unchanged_since > failed_by && !is_stale(other);
         let is_few = |count: usize| count <= 1 || count * 2 < self.nodes.len();
         if is_few(self.nodes.len() - self.nodes.values().filter(survived).count()) {
-            Verdict::Lost
+            NodeVerdict::Lost
         } else if is_few(self.nodes.values().filter(|other| is_stale(other)).count()) {
-            Verdict::Unknown
+            NodeVerdict::Unknown
         } else {
-            Verdict::LostAmongMany
+            NodeVerdict::LostAmongMany
         }
     }
 }

@@ -7,7 +7,7 @@
 //!   request that arrives late therefore cannot hit a newer object.
 
 use crate::api::{Error, call};
-use crate::detector::Verdict;
+use crate::detector::NodeVerdict;
 use crate::objects::{self, Bound};
 use crate::plan::{self, Generations, NodeState, Pod, Step};
 use crate::shared::Shared;
@@ -92,7 +92,7 @@ impl<C: Cluster> Failover<C> {
     }
 
     /// Performs one batch of steps. Returns the verdict if there was nothing to do.
-    async fn advance(&mut self) -> Result<Option<Verdict>, Error> {
+    async fn advance(&mut self) -> Result<Option<NodeVerdict>, Error> {
         let (node, state) = self.read().await?;
         let verdict = self.shared.verdict(&self.name);
         self.report_inaction(verdict, &node, &state);
@@ -234,13 +234,13 @@ impl<C: Cluster> Failover<C> {
     }
 
     /// Says once why a lost node's pods are not moved.
-    fn report_inaction(&mut self, verdict: Verdict, node: &Node, state: &NodeState) {
-        if verdict == Verdict::LostAmongMany && self.reported.insert(node.uid().unwrap_or_default()) {
+    fn report_inaction(&mut self, verdict: NodeVerdict, node: &Node, state: &NodeState) {
+        if verdict == NodeVerdict::LostAmongMany && self.reported.insert(node.uid().unwrap_or_default()) {
             let message = format!("Not moving the pods of {}: half of the nodes or more look lost", self.name);
             self.event(of_node(node), Reason::FailoverSuspended, message);
         }
         for (pod, reason) in plan::left_behind(&state.pods) {
-            if verdict == Verdict::Lost && self.reported.insert(pod.uid.clone()) {
+            if verdict == NodeVerdict::Lost && self.reported.insert(pod.uid.clone()) {
                 let message = format!("Not moving pod {} off the lost node {}: {reason}", pod.name, self.name);
                 self.event(of_pod(pod), Reason::FailoverSkipped, message);
             }

@@ -12,7 +12,7 @@
 //! * A pod whose mount was fenced is deleted even if its node returns, because that mount never works again. An
 //!   operator who removes the taint ends the failover, and this duty with it.
 
-use crate::detector::Verdict;
+use crate::detector::NodeVerdict;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Generations of attachments, by volume.
@@ -60,12 +60,12 @@ pub(crate) enum Step {
 }
 
 /// The steps that are safe now. They are independent of each other.
-pub(crate) fn next_steps(verdict: Verdict, node: &NodeState) -> Vec<Step> {
+pub(crate) fn next_steps(verdict: NodeVerdict, node: &NodeState) -> Vec<Step> {
     let pinned = pinned(&node.pods);
     let chosen: BTreeSet<&String> = match verdict {
-        Verdict::Unknown | Verdict::LostAmongMany => return Vec::new(),
-        Verdict::Lost => node.pods.iter().flat_map(|pod| &pod.volumes).chain(&node.in_use).collect(),
-        Verdict::Alive | Verdict::Working => with_neighbours(&node.pods, broken(node)),
+        NodeVerdict::Unknown | NodeVerdict::LostAmongMany => return Vec::new(),
+        NodeVerdict::Lost => node.pods.iter().flat_map(|pod| &pod.volumes).chain(&node.in_use).collect(),
+        NodeVerdict::Alive | NodeVerdict::Working => with_neighbours(&node.pods, broken(node)),
     };
     let chosen: BTreeSet<&String> = chosen.difference(&pinned).copied().collect();
     let mut fences = node.attached.clone();
@@ -74,7 +74,7 @@ pub(crate) fn next_steps(verdict: Verdict, node: &NodeState) -> Vec<Step> {
     let mut record = fences.clone();
     record.extend(recorded(node).map(|(volume, generation)| (volume.clone(), *generation)));
     let is_recorded = node.tainted && node.record.as_ref() == Some(&record);
-    if !is_recorded && (verdict == Verdict::Lost || !chosen.is_empty()) {
+    if !is_recorded && (verdict == NodeVerdict::Lost || !chosen.is_empty()) {
         return vec![Step::Taint(record)];
     }
 
@@ -82,13 +82,13 @@ pub(crate) fn next_steps(verdict: Verdict, node: &NodeState) -> Vec<Step> {
     let is_ready = |pod: &&Pod| pod.volumes.iter().all(|volume| chosen.contains(volume) && is_fenced(volume));
     let mut steps: Vec<Step> = node.pods.iter().filter(is_ready).cloned().map(Step::Delete).collect();
     // A live kubelet reports its volumes itself.
-    if verdict != Verdict::Alive && node.record.is_some() {
+    if verdict != NodeVerdict::Alive && node.record.is_some() {
         let is_free = |volume: &&String| is_fenced(volume) && !is_used(&node.pods, volume);
         let free: BTreeSet<String> = node.in_use.iter().filter(is_free).cloned().collect();
         steps.extend((!free.is_empty()).then_some(Step::Release(free)));
     }
     steps.extend((!fences.is_empty()).then_some(Step::Fence(fences)));
-    if steps.is_empty() && verdict == Verdict::Alive && (node.tainted || node.record.is_some()) {
+    if steps.is_empty() && verdict == NodeVerdict::Alive && (node.tainted || node.record.is_some()) {
         steps.push(Step::Untaint);
     }
     steps

@@ -2,7 +2,7 @@
 //! The loops run side by side: an election in the Holdfast cluster does not interrupt the watch of the leases.
 
 use crate::api::{self, Error, call};
-use crate::detector::{NodeLease, Verdict};
+use crate::detector::{NodeLease, NodeVerdict};
 use crate::election;
 use crate::node::Failover;
 use crate::objects::LOST;
@@ -162,7 +162,7 @@ async fn dispatch<C: Cluster>(
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::<String, AbortHandle>::new();
     loop {
-        let looks_lost = |node: &String| matches!(shared.verdict(node), Verdict::Lost | Verdict::LostAmongMany);
+        let looks_lost = |node: &String| matches!(shared.verdict(node), NodeVerdict::Lost | NodeVerdict::LostAmongMany);
         let mut wanted = BTreeSet::new();
         if shared.leads() {
             wanted.extend(tainted.borrow().iter().cloned());

@@ -1,6 +1,6 @@
 //! What the controller's loops share: the API client, and the detector and the election with the real clock.
 
-use crate::detector::{Detector, Verdict};
+use crate::detector::{Detector, NodeVerdict};
 use crate::election::Election;
 use holdfast_telemetry::http::Health;
 use kube::Client;
@@ -29,7 +29,7 @@ impl Shared {
         &self.driver
     }
 
-    pub(crate) fn verdict(&self, node: &str) -> Verdict {
+    pub(crate) fn verdict(&self, node: &str) -> NodeVerdict {
         self.detector.lock().verdict(Instant::now(), node)
     }
 

@@ -1,6 +1,6 @@
 //! Carries out a plan. Names and data change in order, and a task for each inode sets its attributes.
 
-use super::inventory::{Held, Inventory, Row, Rows, Xattrs, key};
+use super::inventory::{Inventory, NamedInode, Row, Rows, Xattrs, key};
 use super::plan::{Plan, Planner, Removal, Step};
 use crate::control::{Control, Phase, Progress, compute, joined};
 use crate::cursor::malformed;
@@ -130,7 +130,7 @@ fn failed(trail: &Trail) -> impl Fn(FileError) -> Error + '_ {
 
 /// An inode whose steps have not ended.
 struct Unfinished {
-    new: Held,
+    new: NamedInode,
     trail: Trail,
     xattrs: Xattrs,
     /// It is new, or its attributes differ, or its data was changed.
@@ -167,8 +167,8 @@ fn parked_name(local: InodeId) -> FileName {
     FileName::new(local.0.to_string().as_bytes()).expect("a number is a name")
 }
 
-fn has_same_attributes(old: &Held, new: &Held) -> bool {
-    let attributes = |Held { entry, atime, .. }: &Held| {
+fn has_same_attributes(old: &NamedInode, new: &NamedInode) -> bool {
+    let attributes = |NamedInode { entry, atime, .. }: &NamedInode| {
         (entry.mode, entry.uid, entry.gid, entry.size, entry.mtime, entry.open, *atime)
     };
     attributes(old) == attributes(new)
@@ -269,7 +269,7 @@ impl<'a> Tree<'a> {
         if entry.linked {
             self.linked.insert(&key(entry.inode), local.0);
         }
-        let new = Held { entry, atime, local, parent };
+        let new = NamedInode { entry, atime, local, parent };
         let old = old.and_then(|old| Some(self.inventory.inode(old)?.0));
         self.rows.push(&Row::Inode(new.clone()));
         let size = old.as_ref().map_or(0, |old| old.entry.size);
@@ -364,7 +364,7 @@ impl Unfinished {
     }
 
     async fn finish(&self, editor: &dyn Editor) -> Result<(), FileError> {
-        let Held { entry, atime, local, .. } = &self.new;
+        let NamedInode { entry, atime, local, .. } = &self.new;
         if self.is_open {
             editor.close(*local, None).await?;
         }

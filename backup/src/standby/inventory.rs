@@ -27,7 +27,7 @@ pub type Records = BoxStream<'static, Result<(Record, Timestamp)>>;
 
 /// An inode under its first name.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Held {
+pub struct NamedInode {
     pub entry: Entry,
     pub atime: Timestamp,
     /// Its number in the tree, and that of its directory.
@@ -38,7 +38,7 @@ pub struct Held {
 /// Rows have the order of records. A stored inventory is their encoding, so a change needs a new file name for it.
 #[derive(Serialize, Deserialize)]
 pub enum Row {
-    Inode(Held),
+    Inode(NamedInode),
     Segment(Segment),
     Xattr(InodeId, Bytes, Bytes),
     Link { parent: InodeId, name: FileName, local: InodeId },
@@ -174,7 +174,7 @@ impl Inventory {
                 Record::Entry(entry) => {
                     current = entry.inode;
                     directories.extend((entry.node == NewNode::Directory).then_some(current));
-                    inventory.add(&Row::Inode(Held { entry, atime, local: current, parent }));
+                    inventory.add(&Row::Inode(NamedInode { entry, atime, local: current, parent }));
                     progress.inodes += 1;
                 }
                 Record::Segment(segment) => {
@@ -204,7 +204,7 @@ impl Inventory {
     fn add(&self, row: &Row) {
         let at = self.rows.push(row);
         match row {
-            Row::Inode(Held { entry, local, parent, .. }) => {
+            Row::Inode(NamedInode { entry, local, parent, .. }) => {
                 self.row_by_local.insert(&key(*local), at);
                 self.local_by_source.insert(&key(entry.inode), local.0);
                 if let Some(name) = &entry.name {
@@ -232,7 +232,7 @@ impl Inventory {
     }
 
     /// An inode, and its segments in ascending order.
-    pub fn inode(&self, local: InodeId) -> Option<(Held, Segments<'_>)> {
+    pub fn inode(&self, local: InodeId) -> Option<(NamedInode, Segments<'_>)> {
         let mut at = self.row_by_local.get(&key(local))?;
         let Row::Inode(held) = self.rows.next(&mut at)? else { return None };
         Some((held, Segments { rows: &self.rows, at }))
@@ -252,7 +252,7 @@ impl Inventory {
     pub fn names(&self) -> impl Iterator<Item = Name> + '_ {
         let mut at = 0;
         std::iter::from_fn(move || self.rows.next(&mut at)).filter_map(|row| match row {
-            Row::Inode(Held { entry, local, parent, .. }) => {
+            Row::Inode(NamedInode { entry, local, parent, .. }) => {
                 Some(Name { parent, name: entry.name?, local, is_directory: entry.node == NewNode::Directory })
             }
             Row::Link { parent, name, local } => Some(Name { parent, name, local, is_directory: false }),

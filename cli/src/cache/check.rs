@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// Whether the directory can be used now, or why it is refused.
-type Verdict = Result<bool, String>;
+type Usability = Result<bool, String>;
 
 /// Checks and creates the directory for a new mount on `point`. Returns whether it can be used now. Blocks briefly.
 pub fn apart(directory: &Path, point: &Path) -> Result<bool> {
@@ -18,7 +18,7 @@ pub fn apart(directory: &Path, point: &Path) -> Result<bool> {
     let mut child = command.spawn().context("cannot start the check of the disk cache")?;
     let mut line = String::new();
     BufReader::new(child.stdout.take().expect("it is piped")).read_line(&mut line)?;
-    let verdict: Verdict = serde_json::from_str(&line).unwrap_or(Ok(false));
+    let verdict: Usability = serde_json::from_str(&line).unwrap_or(Ok(false));
     if verdict != Ok(false) {
         child.wait()?;
     }
@@ -27,7 +27,7 @@ pub fn apart(directory: &Path, point: &Path) -> Result<bool> {
 
 /// Runs in that process, and prints its verdict.
 pub(super) fn run(directory: &Path, point: &Path) -> Result<()> {
-    let verdict: Verdict =
+    let verdict: Usability =
         holdfast_fuse_client::prepare_disk_cache(directory, point).map_err(|error| error.to_string());
     println!("{}", serde_json::to_string(&verdict)?);
     Ok(())

@@ -6,7 +6,7 @@ mod lock_names;
 mod previous;
 mod replay;
 
-pub(crate) use attempt::{Attempt, Finished, HELD, Held, KeptFile, Regrant};
+pub(crate) use attempt::{Attempt, Finished, HELD, Holdings, KeptFile, Regrant};
 pub(crate) use footprint::{Notes, STATEMENT, Statement, Tail};
 pub(crate) use lock_names::LockNames;
 pub(crate) use previous::{ChunkChange, Recovery, Stage, Unanswered};

@@ -25,7 +25,7 @@ pub(crate) struct CachedReads {
 }
 
 /// A read that the core waits for.
-struct Waiting {
+struct AwaitedRead {
     cache: CacheUse,
     wants_note: bool,
     timeout: Duration,
@@ -54,8 +54,9 @@ impl CachedReads {
             match CachedRead::of(&send.call).zip(send.call.cache) {
                 Some((read, cache)) => {
                     let ChunkSend { timeout, trace, then, .. } = send;
-                    lookups
-                        .push(self.clone().look_up(read, Waiting { cache, wants_note: false, timeout, trace, then }));
+                    lookups.push(
+                        self.clone().look_up(read, AwaitedRead { cache, wants_note: false, timeout, trace, then }),
+                    );
                 }
                 None => direct.push(send),
             }
@@ -70,18 +71,18 @@ impl CachedReads {
         }
     }
 
-    async fn look_up(self, read: CachedRead, waiting: Waiting) -> ChunkSend {
+    async fn look_up(self, read: CachedRead, waiting: AwaitedRead) -> ChunkSend {
         let found = self.cache.look_up(waiting.cache, read.range()).await;
         let wants_note = found.as_ref().is_some_and(|found| found.wants_note);
-        self.request(read.with(found.map(|found| found.cached)), Waiting { wants_note, ..waiting })
+        self.request(read.with(found.map(|found| found.cached)), AwaitedRead { wants_note, ..waiting })
     }
 
-    fn request(self, read: CachedRead, waiting: Waiting) -> ChunkSend {
+    fn request(self, read: CachedRead, waiting: AwaitedRead) -> ChunkSend {
         let (call, timeout, trace) = (read.call(), waiting.timeout, waiting.trace);
         ChunkSend { call, timeout, trace, then: Box::new(move |outcome| self.answered(read, waiting, outcome)) }
     }
 
-    fn answered(self, read: CachedRead, waiting: Waiting, outcome: Outcome<ChunkReply>) {
+    fn answered(self, read: CachedRead, waiting: AwaitedRead, outcome: Outcome<ChunkReply>) {
         let Outcome { result, delay, trouble } = outcome;
         let (chunk, ..) = read.range();
         let step = match result {

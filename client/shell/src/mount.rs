@@ -81,7 +81,7 @@ struct Shared {
 
 struct State {
     core: ClientCore,
-    waiting: HashMap<CallId, Waiting>,
+    waiting: HashMap<CallId, UnansweredCall>,
     flights: Flights,
     call_next: u64,
     timer: Timer,
@@ -94,7 +94,7 @@ struct State {
 }
 
 /// A call that the core has not completed.
-struct Waiting {
+struct UnansweredCall {
     done: Done,
     begun: Begun,
 }
@@ -240,7 +240,7 @@ impl Client {
         let mut state = self.shared.lock();
         let id = CallId(state.call_next);
         state.call_next += 1;
-        state.waiting.insert(id, Waiting { done: Box::new(done), begun });
+        state.waiting.insert(id, UnansweredCall { done: Box::new(done), begun });
         state.flights.calling(id, begun.at, begun.trace);
         let input = if request == 0 { Input::Call { id, call } } else { Input::Request { request, id, call } };
         self.shared.step(state, input);
@@ -499,7 +499,7 @@ impl Drop for CancelOnDrop<'_> {
 
 /// A call that a step has completed. Its callback runs once the lock is released.
 struct Completed {
-    call: Waiting,
+    call: UnansweredCall,
     blame: Blame,
     result: Result<Reply, ClientError>,
 }

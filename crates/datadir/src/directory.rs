@@ -278,12 +278,12 @@ fn plain_tree(directory: &Path, layout: &Layout) -> Result<Tree, Error> {
 }
 
 /// A data directory that no other process can open or convert.
-pub(crate) struct Held {
+pub(crate) struct LockedDirectory {
     path: PathBuf,
     _lock: File,
 }
 
-impl Held {
+impl LockedDirectory {
     /// Creates the directory if it is missing.
     pub fn take(path: &Path) -> Result<Self, Error> {
         let take = || {

@@ -7,7 +7,7 @@
 //!   wrong key is a finding, and never becomes a right one.
 
 use crate::device;
-use crate::directory::{self, Held, Layout, is_encrypted, needs_key, protection, store_of, unlock_with};
+use crate::directory::{self, Layout, LockedDirectory, is_encrypted, needs_key, protection, store_of, unlock_with};
 use crate::error::Error;
 use crate::key::Key;
 use crate::slots::{DirectoryKey, Slots};
@@ -69,7 +69,7 @@ struct Entry {
     place: Place,
     key: Option<DirectoryKey>,
     /// Set while the server uses an encrypted directory.
-    held: Option<Held>,
+    held: Option<LockedDirectory>,
     is_locked: bool,
     problem: Option<String>,
 }
@@ -208,7 +208,7 @@ impl Keeper {
         entry.unlock(supplied)?;
         let Place { path, layout, .. } = entry.place.clone();
         if is_encrypted(&path) {
-            Held::take(&path)?.finish(&layout, &self.is_stopping)?;
+            LockedDirectory::take(&path)?.finish(&layout, &self.is_stopping)?;
         }
         match self.convert(&entry.place, supplied) {
             Ok(key) => entry.key = key.or(entry.key.take()),
@@ -220,7 +220,7 @@ impl Keeper {
             }
         }
         if is_encrypted(&path) {
-            entry.held = Some(Held::take(&path)?);
+            entry.held = Some(LockedDirectory::take(&path)?);
         }
         if let Err(error) = entry.rewrap(supplied.as_deref().unwrap_or_default(), KeyAction::Check) {
             tracing::warn!(%error, "cannot update the directory's wrapped key");
@@ -236,7 +236,7 @@ impl Keeper {
         let key = &supplied.as_ref().map_err(|reason| Error::Source(reason.clone()))?[0];
         let has_data = path.join(layout.identity).exists();
         tracing::info!(path = %path.display(), bytes, key = %key.fingerprint, "encrypting the directory");
-        let held = Held::take(path)?;
+        let held = LockedDirectory::take(path)?;
         let inner = held.encrypt(layout, key, &self.is_stopping)?;
         held.finish(layout, &self.is_stopping)?;
         if has_data {

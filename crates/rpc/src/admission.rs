@@ -32,7 +32,7 @@ pub(crate) enum Origin {
 
 /// What the server does with an attempt.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict<T> {
+pub(crate) enum AttemptFate<T> {
     /// It runs the handshake, and then calls [`Admission::ended`].
     Begin(Origin, T),
     /// It refuses the attempt, which has waited too long.
@@ -67,16 +67,16 @@ impl<T> Admission<T> {
     }
 
     /// Takes an attempt whose wait is over.
-    pub fn pop(&mut self, now: Instant) -> Option<Verdict<T>> {
+    pub fn pop(&mut self, now: Instant) -> Option<AttemptFate<T>> {
         for origin in [Origin::Server, Origin::Local, Origin::Other] {
             let queue = &mut self.queues[origin as usize];
             let Some((arrived, _)) = queue.waiting.front() else { continue };
             if origin != Origin::Local && now.saturating_duration_since(*arrived) > WAIT_MAX {
-                return queue.waiting.pop_front().map(|(_, attempt)| Verdict::Stale(attempt));
+                return queue.waiting.pop_front().map(|(_, attempt)| AttemptFate::Stale(attempt));
             }
             if queue.handshakes < self.handshakes_max {
                 queue.handshakes += 1;
-                return queue.waiting.pop_front().map(|(_, attempt)| Verdict::Begin(origin, attempt));
+                return queue.waiting.pop_front().map(|(_, attempt)| AttemptFate::Begin(origin, attempt));
             }
         }
         None
@@ -114,12 +114,12 @@ mod tests {
         let mut admission = Admission::new(1);
         let queued = (0..2 * QUEUE_MAX).filter(|mount| admission.push(now, Origin::Other, *mount).is_ok()).count();
         assert_eq!(queued, QUEUE_MAX);
-        assert_eq!(admission.pop(now), Some(Verdict::Begin(Origin::Other, 0)));
+        assert_eq!(admission.pop(now), Some(AttemptFate::Begin(Origin::Other, 0)));
         assert_eq!(admission.pop(now), None);
         admission.push(now, Origin::Server, 7).expect("queued");
-        assert_eq!(admission.pop(now), Some(Verdict::Begin(Origin::Server, 7)));
+        assert_eq!(admission.pop(now), Some(AttemptFate::Begin(Origin::Server, 7)));
         admission.ended(Origin::Other);
-        assert_eq!(admission.pop(now), Some(Verdict::Begin(Origin::Other, 1)));
+        assert_eq!(admission.pop(now), Some(AttemptFate::Begin(Origin::Other, 1)));
     }
 
     #[test]
@@ -130,8 +130,11 @@ mod tests {
         admission.push(start, Origin::Other, "old").expect("queued");
         admission.push(start + WAIT_MAX, Origin::Other, "new").expect("queued");
         let verdicts: Vec<_> = std::iter::from_fn(|| admission.pop(start + 2 * WAIT_MAX)).collect();
-        let expected =
-            [Verdict::Begin(Origin::Local, "local"), Verdict::Stale("old"), Verdict::Begin(Origin::Other, "new")];
+        let expected = [
+            AttemptFate::Begin(Origin::Local, "local"),
+            AttemptFate::Stale("old"),
+            AttemptFate::Begin(Origin::Other, "new"),
+        ];
         assert_eq!(verdicts, expected);
     }
 

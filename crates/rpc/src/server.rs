@@ -1,6 +1,6 @@
 //! The RPC server: a listening socket, its connections, and graceful shutdown.
 
-use crate::admission::{Admission, Origin, Surge, Verdict};
+use crate::admission::{Admission, AttemptFate, Origin, Surge};
 use crate::bounds::Bounds;
 use crate::connection::{Connection, Side};
 use crate::error::ConnectError;
@@ -166,12 +166,12 @@ async fn accept(
     let grace = loop {
         while let Some(verdict) = admission.pop(Instant::now()) {
             match verdict {
-                Verdict::Stale(accepted) => tracing::debug!(remote = accepted.remote(), "refused a stale attempt"),
-                Verdict::Begin(origin, accepted) if connections.len() >= host.options.connections_max => {
+                AttemptFate::Stale(accepted) => tracing::debug!(remote = accepted.remote(), "refused a stale attempt"),
+                AttemptFate::Begin(origin, accepted) if connections.len() >= host.options.connections_max => {
                     tracing::warn!(remote = accepted.remote(), "too many connections; closing this one");
                     admission.ended(origin);
                 }
-                Verdict::Begin(origin, accepted) => {
+                AttemptFate::Begin(origin, accepted) => {
                     connections.spawn(host.clone().receive(accepted, Permit { origin, ended: ended.clone() }));
                 }
             }

@@ -44,7 +44,7 @@ pub const BLIND_TIMEOUT: Duration = Duration::from_millis(250);
 const CONTENDED: Duration = Duration::from_secs(5);
 
 /// Continues a held request.
-pub type Held = Box<dyn FnOnce() + Send>;
+pub type HeldRequest = Box<dyn FnOnce() + Send>;
 
 /// Why the kernel may cache a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +84,7 @@ struct Barrier {
     /// The last stale name times out then.
     until: Instant,
     /// The held requests, each with its caller.
-    held: Vec<(u32, Held)>,
+    held: Vec<(u32, HeldRequest)>,
 }
 
 #[derive(Default)]
@@ -122,7 +122,7 @@ impl Table {
     }
 
     /// Removes a barrier that hides nothing. Returns its requests.
-    fn lift(&mut self, directory: InodeId) -> Vec<Held> {
+    fn lift(&mut self, directory: InodeId) -> Vec<HeldRequest> {
         let is_idle = |barrier: &Barrier| barrier.stale.is_empty() && !barrier.expiring && barrier.changes == 0;
         let lifted = self.barriers.get(&directory).is_some_and(is_idle).then(|| self.barriers.remove(&directory));
         lifted.flatten().into_iter().flat_map(|barrier| barrier.held).map(|(_, request)| request).collect()
@@ -262,7 +262,7 @@ impl Names {
     }
 
     /// Returns the requests that waited only for that change.
-    pub fn end_change(&self, directory: InodeId) -> Vec<Held> {
+    pub fn end_change(&self, directory: InodeId) -> Vec<HeldRequest> {
         let mut table = self.table.lock();
         table.barriers.entry(directory).and_modify(|barrier| barrier.changes -= 1);
         table.lift(directory)
@@ -345,7 +345,7 @@ impl Names {
     }
 
     /// Removes what has timed out. Returns the requests that no longer need to wait.
-    pub fn sweep(&self, now: Instant) -> Vec<Held> {
+    pub fn sweep(&self, now: Instant) -> Vec<HeldRequest> {
         let mut table = self.table.lock();
         let mut held = Vec::new();
         table.contended.retain(|_, until| *until > now);

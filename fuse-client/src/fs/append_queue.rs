@@ -9,11 +9,11 @@ use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-type Waiting = Box<dyn FnOnce(AppendGuard) + Send>;
+type QueuedAppend = Box<dyn FnOnce(AppendGuard) + Send>;
 
 /// The files with an append in progress, and the appends that wait for it.
 #[derive(Clone, Default)]
-pub(super) struct AppendQueues(Arc<Mutex<HashMap<InodeId, VecDeque<Waiting>>>>);
+pub(super) struct AppendQueues(Arc<Mutex<HashMap<InodeId, VecDeque<QueuedAppend>>>>);
 
 impl AppendQueues {
     /// Runs an append once the earlier ones to its file are written.

@@ -6,7 +6,7 @@
 use super::retries::{IfGone, Retries};
 use super::squash::Checks;
 use super::view::MountView;
-use super::waiting::{Patience, Waiting};
+use super::waiting::{Patience, WaitingRequests};
 use crate::cache::Cache;
 use crate::callers::Callers;
 use crate::device::Reply;
@@ -30,7 +30,7 @@ pub(super) struct Calls {
     view: Arc<MountView>,
     cache: Arc<Cache>,
     retries: Arc<Retries>,
-    waiting: Waiting,
+    waiting: WaitingRequests,
 }
 
 impl Calls {
@@ -48,7 +48,7 @@ impl Calls {
             view: view.clone(),
             cache: cache.clone(),
             retries: retries.clone(),
-            waiting: Waiting::new(Callers::host(), is_stuck),
+            waiting: WaitingRequests::new(Callers::host(), is_stuck),
         })
     }
 

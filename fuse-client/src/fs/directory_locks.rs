@@ -39,7 +39,7 @@ const TIMER_IDLE: Duration = Duration::from_secs(1);
 /// Answers an open. It is told whether the kernel must not serve the handle from a cached listing.
 pub(super) type Admit = Box<dyn FnOnce(Reply, bool) + Send>;
 
-struct Waiting {
+struct WaitingOpen {
     directory: InodeId,
     reply: Reply,
     admit: Admit,
@@ -50,7 +50,7 @@ struct Waiting {
 #[derive(Default)]
 struct State {
     locks: directory_locks::DirectoryLocks,
-    waiting: HashMap<u64, Waiting>,
+    waiting: HashMap<u64, WaitingOpen>,
     /// The orders in flight, each with whether its path is from the cluster.
     orders: HashMap<InodeId, (Order, bool)>,
     /// When the timer's thread wakes next, if it runs.
@@ -148,7 +148,7 @@ impl DirectoryLocks {
         let is_nonblocking = flags.cast_signed() & libc::O_NONBLOCK != 0;
         let open = Open { handle, thread: reply.pid(), flags, is_nonblocking, is_cached, is_sole };
         self.change(|state, now, actions| {
-            state.waiting.insert(handle, Waiting { directory, reply, admit, wait: None });
+            state.waiting.insert(handle, WaitingOpen { directory, reply, admit, wait: None });
             state.locks.step(now, directory, Event::Opening(open), actions);
         });
         if let Some(waiting) = self.state.lock().waiting.get_mut(&handle) {
@@ -229,14 +229,14 @@ impl DirectoryLocks {
         result
     }
 
-    fn carry_out(self: &Arc<Self>, directory: InodeId, action: Action, waiting: Option<Waiting>) {
+    fn carry_out(self: &Arc<Self>, directory: InodeId, action: Action, waiting: Option<WaitingOpen>) {
         let waiting = || waiting.expect("an open waits for its answer");
         match action {
             Action::Admit { handle, is_observed } => {
                 if let Some(store) = self.store.get() {
                     store.put(key(handle), &directory);
                 }
-                let Waiting { reply, admit, .. } = waiting();
+                let WaitingOpen { reply, admit, .. } = waiting();
                 admit(reply, is_observed);
             }
             Action::Refuse(_) => {
@@ -366,7 +366,7 @@ impl DirectoryLocks {
                 return;
             }
             drop(state);
-            for Waiting { reply, .. } in self.change(tick) {
+            for WaitingOpen { reply, .. } in self.change(tick) {
                 reply.error(Errno::INTR);
             }
         }
@@ -374,9 +374,9 @@ impl DirectoryLocks {
 }
 
 /// Returns the opens that a signal has ended.
-fn tick(state: &mut State, now: holdfast_types::Instant, actions: &mut Actions) -> Vec<Waiting> {
-    let is_over = |_: &u64, waiting: &mut Waiting| waiting.wait.as_ref().is_some_and(Wait::is_over);
-    let interrupted: Vec<(u64, Waiting)> = state.waiting.extract_if(is_over).collect();
+fn tick(state: &mut State, now: holdfast_types::Instant, actions: &mut Actions) -> Vec<WaitingOpen> {
+    let is_over = |_: &u64, waiting: &mut WaitingOpen| waiting.wait.as_ref().is_some_and(Wait::is_over);
+    let interrupted: Vec<(u64, WaitingOpen)> = state.waiting.extract_if(is_over).collect();
     let mut later = Actions::new();
     for (handle, waiting) in &interrupted {
         state.locks.step(now, waiting.directory, Event::Closed(*handle), &mut later);

@@ -7,7 +7,7 @@ use super::guarded_reads::GuardedReads;
 use super::hand_overs::HandOvers;
 use super::locks::Locks;
 use super::mappings::Mappings;
-use super::short_reads::{ShortReads, Verdict};
+use super::short_reads::{ReadVerdict, ShortReads};
 use super::waiting::Patience;
 use crate::cache::{Cache, PageRead, Reading};
 use crate::callers::Callers;
@@ -103,9 +103,9 @@ impl Files {
                 return this.fill(reply, read, reading, data);
             }
             this.short_reads.clone().judge(reading, length, move |reading, verdict| match verdict {
-                Verdict::Answer => this.fill(reply, read, reading, data),
-                Verdict::ReadAgain if tries < READS_MAX => this.fetch(reply, read, Some(reading), tries + 1),
-                Verdict::ReadAgain => reply.error(Errno::INTR),
+                ReadVerdict::Answer => this.fill(reply, read, reading, data),
+                ReadVerdict::ReadAgain if tries < READS_MAX => this.fetch(reply, read, Some(reading), tries + 1),
+                ReadVerdict::ReadAgain => reply.error(Errno::INTR),
             });
         });
     }

@@ -35,7 +35,7 @@ const LOWER_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Whether the zeros of a short read can be taken for data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum ReadVerdict {
     /// The kernel's size does not reach them, or the mount cannot find out.
     Answer,
     /// It does, perhaps because the file has grown again.
@@ -78,16 +78,16 @@ impl ShortReads {
         self: &Arc<Self>,
         reading: Reading,
         length: u64,
-        then: impl FnOnce(Reading, Verdict) + Send + 'static,
+        then: impl FnOnce(Reading, ReadVerdict) + Send + 'static,
     ) {
         if self.volume.is_exclusive() || !self.volume.cache_ttl().is_zero() {
-            return then(reading, Verdict::Answer);
+            return then(reading, ReadVerdict::Answer);
         }
         let read = reading.find_end(length);
         let is_safe = read.changes.is_empty() && !self.cache.known().kernel_size(read.inode).may_exceed(read.end);
         if is_safe || !self.cache.files().may_open_by_handle() {
             read.answer();
-            return then(reading, Verdict::Answer);
+            return then(reading, ReadVerdict::Answer);
         }
         let this = self.clone();
         pool::run(move || {
@@ -102,7 +102,7 @@ impl ShortReads {
     }
 
     /// Blocks.
-    fn judge_by_size(self: &Arc<Self>, read: ShortRead) -> Verdict {
+    fn judge_by_size(self: &Arc<Self>, read: ShortRead) -> ReadVerdict {
         let inode = read.inode;
         let before = self.cache.known().kernel_size(inode);
         let shown = kernel::without_descriptors(|| self.lower(&read)).unwrap_or(Err(Errno::AGAIN));
@@ -110,13 +110,13 @@ impl ShortReads {
         match shown {
             Ok(size) if size > read.end => {
                 read.give_up(size);
-                return Verdict::ReadAgain;
+                return ReadVerdict::ReadAgain;
             }
             Ok(size) => self.cache.known().found_size(inode, size, before),
             Err(errno) => tracing::debug!(%inode, %errno, "cannot check the kernel's size of a file"),
         }
         read.answer();
-        Verdict::Answer
+        ReadVerdict::Answer
     }
 
     /// Tries to lower the kernel's size of a file to the end of a read, and returns that size. Blocks.

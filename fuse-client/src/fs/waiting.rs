@@ -123,7 +123,7 @@ impl State {
 }
 
 /// The waiting requests.
-pub struct Waiting {
+pub struct WaitingRequests {
     callers: &'static Callers,
     is_stuck: Box<dyn Fn(Option<CallId>) -> bool + Send + Sync>,
     state: Mutex<State>,
@@ -131,7 +131,7 @@ pub struct Waiting {
     pub watch_begun: Notify,
 }
 
-impl Waiting {
+impl WaitingRequests {
     /// `is_stuck` tells whether a request with this call, or without one, may wait without end.
     pub fn new(callers: &'static Callers, is_stuck: impl Fn(Option<CallId>) -> bool + Send + Sync + 'static) -> Self {
         Self { callers, is_stuck: Box::new(is_stuck), state: Mutex::default(), watch_begun: Notify::new() }
@@ -280,7 +280,7 @@ mod tests {
         let callers = Box::leak(Box::new(Callers::new(kernel)));
         for (pid, what) in [(7, "a handled SIGTERM"), (8, "Ctrl-Z"), (9, "hidepid"), (0, "another PID namespace")] {
             for is_stuck in [false, true] {
-                let waiting = Waiting::new(callers, move |_| is_stuck);
+                let waiting = WaitingRequests::new(callers, move |_| is_stuck);
                 waiting.begin(1, pid, Patience::Long);
                 waiting.started(1, CallId(5));
                 assert_eq!(waiting.interrupted(1), None, "{what}");
@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     fn only_a_hidden_caller_is_cancelled_long_after_a_harmless_signal() {
-        let waiting = Waiting::new(Callers::host(), |_| true);
+        let waiting = WaitingRequests::new(Callers::host(), |_| true);
         for (unique, pid) in [(1, std::process::id()), (2, 0)] {
             waiting.begin(unique, pid, Patience::Long);
             waiting.started(unique, CallId(unique));
@@ -305,7 +305,7 @@ mod tests {
 
     #[test]
     fn only_a_dying_caller_is_cancelled_at_once() {
-        let waiting = Waiting::new(Callers::host(), |_| true);
+        let waiting = WaitingRequests::new(Callers::host(), |_| true);
         assert!(!waiting.begin(1, std::process::id(), Patience::Long));
         assert!(!waiting.begin(2, GONE, Patience::Long), "not interrupted");
         waiting.started(1, CallId(10));
@@ -321,7 +321,7 @@ mod tests {
 
     #[test]
     fn a_signal_between_two_calls_of_one_request_is_not_forgotten() {
-        let waiting = Waiting::new(Callers::host(), |_| true);
+        let waiting = WaitingRequests::new(Callers::host(), |_| true);
         assert!(!waiting.begin(1, GONE, Patience::Long));
         waiting.started(1, CallId(5));
         assert_eq!(waiting.interrupted(1), Some(CallId(5)));
@@ -336,7 +336,7 @@ mod tests {
 
     #[test]
     fn a_sweep_that_is_blocked_on_one_caller_holds_up_no_other() {
-        let waiting = Waiting::new(Callers::host(), |_| true);
+        let waiting = WaitingRequests::new(Callers::host(), |_| true);
         for unique in [1, 2] {
             waiting.begin(unique, GONE, Patience::Long);
             waiting.started(unique, CallId(unique));
@@ -348,7 +348,7 @@ mod tests {
 
     #[test]
     fn a_wait_for_a_lock_ends_with_any_signal() {
-        let waiting = Waiting::new(Callers::host(), |_| true);
+        let waiting = WaitingRequests::new(Callers::host(), |_| true);
         assert!(!waiting.begin(1, std::process::id(), Patience::ForLock));
         waiting.started(1, CallId(5));
         assert!(waiting.overdue().is_empty());
@@ -357,7 +357,7 @@ mod tests {
 
     #[test]
     fn a_stuck_unlock_is_cancelled_without_a_signal() {
-        let waiting = Waiting::new(Callers::host(), |_| true);
+        let waiting = WaitingRequests::new(Callers::host(), |_| true);
         assert!(!waiting.begin(1, 0, Patience::UnlessStuck));
         waiting.started(1, CallId(5));
         assert!(waiting.overdue().is_empty());
@@ -371,7 +371,7 @@ mod tests {
 
     #[test]
     fn an_interrupt_cancels_the_requests_current_call() {
-        let waiting = Waiting::new(Callers::host(), |_| true);
+        let waiting = WaitingRequests::new(Callers::host(), |_| true);
         waiting.begin(1, 0, Patience::Long);
         waiting.begin(1, 0, Patience::Long);
         waiting.end(1);

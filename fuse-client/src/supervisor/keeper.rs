@@ -32,13 +32,13 @@ const TEXT_BYTES_MAX: usize = 256;
 const DESCRIPTORS_MAX: usize = 16;
 
 /// Descriptors by their names.
-pub(super) type Held = BTreeMap<String, OwnedFd>;
+pub(super) type NamedDescriptors = BTreeMap<String, OwnedFd>;
 
 /// A received message.
 #[derive(Debug)]
 pub(super) enum Said {
     /// Descriptors to hold.
-    Keep(Held),
+    Keep(NamedDescriptors),
     /// Any other message.
     Text(String),
 }
@@ -138,7 +138,7 @@ impl Begin {
 #[derive(Debug)]
 pub struct Keeper {
     socket: OwnedFd,
-    held: Held,
+    held: NamedDescriptors,
     begin: Begin,
 }
 
@@ -150,7 +150,7 @@ impl Keeper {
     /// If no running, compatible supervisor started this process.
     pub fn of_this_process() -> std::io::Result<Self> {
         let socket = std::io::stdin().as_fd().try_clone_to_owned()?;
-        let mut held = Held::new();
+        let mut held = NamedDescriptors::new();
         let begin = loop {
             match receive(socket.as_fd(), RecvFlags::empty())? {
                 Some(Said::Keep(more)) => held.extend(more),

@@ -44,7 +44,7 @@ impl World {
     }
 
     /// The verdict at each poll of two minutes.
-    fn verdicts(&self) -> Vec<(u64, Verdict)> {
+    fn verdicts(&self) -> Vec<(u64, NodeVerdict)> {
         let start = Instant::now();
         let mut detector = Detector::default();
         // Each kubelet's last renewal, which also serves as the version.
@@ -77,7 +77,7 @@ impl World {
         (0..120_000).step_by(500).map(poll).collect()
     }
 
-    fn first(&self, wanted: Verdict) -> Option<u64> {
+    fn first(&self, wanted: NodeVerdict) -> Option<u64> {
         self.verdicts().into_iter().find(|(_, verdict)| *verdict == wanted).map(|(ms, _)| ms)
     }
 }
@@ -89,7 +89,7 @@ fn phases() -> impl Iterator<Item = u64> {
 #[test]
 fn a_dead_node_is_lost_within_13_seconds_also_if_its_sessions_end_at_once() {
     for (at, parked) in phases().flat_map(|at| [(at, Sessions::Silent), (at, Sessions::Absent)]) {
-        let took = World { parked, ..World::cut(at..FOR_GOOD) }.first(Verdict::Lost).expect("lost") - at;
+        let took = World { parked, ..World::cut(at..FOR_GOOD) }.first(NodeVerdict::Lost).expect("lost") - at;
         assert!((11_500..=13_000).contains(&took), "{took} ms after a fault at {at}");
     }
 }
@@ -97,7 +97,7 @@ fn a_dead_node_is_lost_within_13_seconds_also_if_its_sessions_end_at_once() {
 #[test]
 fn a_node_without_sessions_is_judged_by_a_longer_lease() {
     for at in phases() {
-        let lost = World { mounted: false, ..World::cut(at..FOR_GOOD) }.first(Verdict::Lost);
+        let lost = World { mounted: false, ..World::cut(at..FOR_GOOD) }.first(NodeVerdict::Lost);
         assert!(lost.is_some_and(|lost| lost <= at + 21_000), "{lost:?} after a fault at {at}");
     }
 }
@@ -106,21 +106,21 @@ fn a_node_without_sessions_is_judged_by_a_longer_lease() {
 fn a_healthy_node_with_a_long_lease_is_never_lost() {
     for slow in [1, 4] {
         let verdicts = World { slow, mounted: false, ..World::cut(NEVER) }.verdicts();
-        assert!(verdicts.iter().all(|(ms, verdict)| *verdict == Verdict::Alive || *ms < 30_000), "{verdicts:?}");
+        assert!(verdicts.iter().all(|(ms, verdict)| *verdict == NodeVerdict::Alive || *ms < 30_000), "{verdicts:?}");
     }
     let unstated = World { slow: 1, slow_stated: 40, mounted: false, ..World::cut(NEVER) }.verdicts();
-    assert!(unstated.iter().all(|(ms, verdict)| *verdict == Verdict::Alive || *ms < 90_000), "{unstated:?}");
+    assert!(unstated.iter().all(|(ms, verdict)| *verdict == NodeVerdict::Alive || *ms < 90_000), "{unstated:?}");
 }
 
 #[test]
 fn a_dead_node_is_lost_in_proportion_to_its_lease() {
     for at in (30_500..60_000).step_by(1_500) {
         for (slow, mounted, limit) in [(1, true, 36_000), (4, true, 36_000), (4, false, 62_000)] {
-            let took = World { slow, mounted, ..World::cut(at..FOR_GOOD) }.first(Verdict::Lost).expect("lost") - at;
+            let took = World { slow, mounted, ..World::cut(at..FOR_GOOD) }.first(NodeVerdict::Lost).expect("lost") - at;
             assert!((11_500..=limit).contains(&took), "{took} ms after a fault at {at}, with {slow} slow nodes");
         }
         let half = World { slow: 4, hit: 2, ..World::cut(at..FOR_GOOD) };
-        assert_eq!(half.first(Verdict::Lost), None, "{at}");
+        assert_eq!(half.first(NodeVerdict::Lost), None, "{at}");
     }
 }
 
@@ -128,16 +128,16 @@ fn a_dead_node_is_lost_in_proportion_to_its_lease() {
 fn a_blip_loses_no_node() {
     for (at, mounted) in phases().flat_map(|at| [(at, true), (at, false)]) {
         // Five seconds, and the backoff of the retransmissions.
-        assert_eq!(World { mounted, ..World::cut(at..at + 7_000) }.first(Verdict::Lost), None, "{at}");
+        assert_eq!(World { mounted, ..World::cut(at..at + 7_000) }.first(NodeVerdict::Lost), None, "{at}");
     }
 }
 
 #[test]
 fn one_signal_alone_loses_no_node() {
     let without_api = World { no_sessions: NEVER, ..World::cut(30_000..FOR_GOOD) };
-    assert_eq!(without_api.verdicts().last(), Some(&(119_500, Verdict::Working)));
-    assert_eq!(without_api.first(Verdict::Lost), None);
-    assert_eq!(World { no_lease: NEVER, ..World::cut(30_000..FOR_GOOD) }.first(Verdict::Lost), None);
+    assert_eq!(without_api.verdicts().last(), Some(&(119_500, NodeVerdict::Working)));
+    assert_eq!(without_api.first(NodeVerdict::Lost), None);
+    assert_eq!(World { no_lease: NEVER, ..World::cut(30_000..FOR_GOOD) }.first(NodeVerdict::Lost), None);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn time_without_the_api_server_does_not_age_a_lease() {
     for at in phases() {
         // The node's mounts are silent too, and its kubelet is the last to notice that the outage is over.
         let outage = World { api_unseen: at..at + 40_000, no_sessions: at..FOR_GOOD, ..World::cut(at..at + 50_000) };
-        assert_eq!(outage.first(Verdict::Lost), None, "{at}");
+        assert_eq!(outage.first(NodeVerdict::Lost), None, "{at}");
     }
 }
 
@@ -155,7 +155,7 @@ fn a_controller_that_is_cut_off_judges_nothing_until_it_is_back() {
     let blind =
         [World { api_unseen: 30_000..80_000, ..dead.clone() }, World { holdfast_unseen: 30_000..80_000, ..dead }];
     for world in blind {
-        assert!(world.first(Verdict::Lost).is_some_and(|lost| lost > 80_000));
+        assert!(world.first(NodeVerdict::Lost).is_some_and(|lost| lost > 80_000));
     }
 }
 
@@ -164,8 +164,8 @@ fn no_node_is_lost_when_half_of_them_fail_together() {
     for (at, idle) in phases().flat_map(|at| [(at, 0), (at, 1_400)]) {
         for (nodes, hit, acts) in [(4, 2, false), (3, 2, false), (10, 10, false), (9, 3, true), (2, 1, true)] {
             let world = World { nodes, hit, idle, ..World::cut(at..FOR_GOOD) };
-            assert_eq!(world.first(Verdict::Lost).is_some(), acts, "{hit} of {nodes} at {at}");
-            assert_eq!(world.first(Verdict::LostAmongMany).is_none(), acts, "{hit} of {nodes} at {at}");
+            assert_eq!(world.first(NodeVerdict::Lost).is_some(), acts, "{hit} of {nodes} at {at}");
+            assert_eq!(world.first(NodeVerdict::LostAmongMany).is_none(), acts, "{hit} of {nodes} at {at}");
         }
     }
 }
@@ -173,5 +173,5 @@ fn no_node_is_lost_when_half_of_them_fail_together() {
 #[test]
 fn a_node_is_alive_only_once_a_renewal_has_been_seen() {
     let returning = World::cut(0..60_000);
-    assert_eq!(returning.first(Verdict::Alive), Some(60_000));
+    assert_eq!(returning.first(NodeVerdict::Alive), Some(60_000));
 }

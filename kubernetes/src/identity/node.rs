@@ -52,14 +52,14 @@ pub struct NodeIdentity {
     plugins: Plugins,
     own: PathBuf,
     shared: PathBuf,
-    waiting: Arc<Waiting>,
+    waiting: Arc<WaitReason>,
 }
 
 /// What the plugin waits for.
 #[derive(Default)]
-struct Waiting(Mutex<String>);
+struct WaitReason(Mutex<String>);
 
-impl Waiting {
+impl WaitReason {
     fn set(&self, reason: impl Display) {
         let reason = reason.to_string();
         if std::mem::replace(&mut *self.0.lock(), reason.clone()) != reason {
@@ -68,7 +68,7 @@ impl Waiting {
     }
 }
 
-impl Health for Waiting {
+impl Health for WaitReason {
     fn alive(&self) -> Result<(), String> {
         Ok(())
     }

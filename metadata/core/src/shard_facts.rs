@@ -109,7 +109,7 @@ impl<'a> ShardFacts<'a> {
 /// The reports that this server has received.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
-    shards: BTreeMap<ShardId, Held>,
+    shards: BTreeMap<ShardId, ReportSum>,
     /// The last tick at which this server did not lead shard 0.
     unled: u64,
     /// The last leader of this server's own shard, and the tick at which it led.
@@ -118,7 +118,7 @@ pub(crate) struct Reports {
 
 /// The sum of one leader's reports.
 #[derive(Debug)]
-struct Held {
+struct ReportSum {
     leader: ServerId,
     /// The term and the number of the last one.
     last: (Term, u64),
@@ -160,6 +160,6 @@ impl Reports {
                 None => known.remove(&subject),
             };
         }
-        self.shards.insert(shard, Held { leader: from, last: (term, number), heard: tick, facts: known });
+        self.shards.insert(shard, ReportSum { leader: from, last: (term, number), heard: tick, facts: known });
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct Halt {
 
 /// Why the server cannot continue as it is.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum ServerFault {
     /// The shortage that halted it has ended.
     Restart,
     /// It has halted for good, for this reason.
@@ -62,7 +62,7 @@ impl Failures {
     }
 
     /// Takes all halts so far, and whether disk space is low. Called periodically.
-    pub fn look(&mut self, now: Instant, halts: &[Halt], is_full: bool) -> Option<Verdict> {
+    pub fn look(&mut self, now: Instant, halts: &[Halt], is_full: bool) -> Option<ServerFault> {
         self.watch.look();
         for halt in &halts[self.causes.len()..] {
             self.causes.push(match halt.cause {
@@ -75,11 +75,13 @@ impl Failures {
         }
         if let Some(at) = self.causes.iter().position(Option::is_none) {
             return (now >= *self.broken.get_or_insert(now) + EXIT_AFTER)
-                .then(|| Verdict::Exit(halts[at].reason.clone()));
+                .then(|| ServerFault::Exit(halts[at].reason.clone()));
         }
         let lasts = (is_full && self.lacked_space()) || !has_descriptors();
         self.recovered = (!lasts).then(|| self.recovered.unwrap_or(now));
-        self.recovered.filter(|since| now >= *since + self.backoff.wait(RESOURCES_LAST, now)).map(|_| Verdict::Restart)
+        self.recovered
+            .filter(|since| now >= *since + self.backoff.wait(RESOURCES_LAST, now))
+            .map(|_| ServerFault::Restart)
     }
 }
 
@@ -96,7 +98,7 @@ mod tests {
         Halt { cause: HaltCause::Fault(kind), reason: format!("{kind:?}") }
     }
 
-    fn verdict(halts: &[Halt], is_full: bool) -> Option<Verdict> {
+    fn verdict(halts: &[Halt], is_full: bool) -> Option<ServerFault> {
         let mut failures = Failures::default();
         let now = Instant::now();
         assert_eq!(failures.look(now, halts, is_full), None);
@@ -111,10 +113,10 @@ mod tests {
         let mut failures = Failures::new(backoff);
         let halts = [fault(FaultKind::Call(EDQUOT))];
         let at = |failures: &mut Failures, waits: u32| failures.look(start + RESOURCES_LAST * waits, &halts, false);
-        assert_eq!([0, 1, 2].map(|waits| at(&mut failures, waits)), [None, None, Some(Verdict::Restart)]);
+        assert_eq!([0, 1, 2].map(|waits| at(&mut failures, waits)), [None, None, Some(ServerFault::Restart)]);
         assert!(failures.lacked_space());
         failures.postpone();
-        assert_eq!([3, 4, 5].map(|waits| at(&mut failures, waits)), [None, None, Some(Verdict::Restart)]);
+        assert_eq!([3, 4, 5].map(|waits| at(&mut failures, waits)), [None, None, Some(ServerFault::Restart)]);
     }
 
     #[test]
@@ -123,9 +125,9 @@ mod tests {
         let space = FaultKind::Call(ENOSPC);
         let sync = FaultKind::FileSync(Some(EIO));
         assert_eq!(verdict(&[], false), None);
-        assert_eq!(verdict(&[fault(descriptors), fault(space)], false), Some(Verdict::Restart));
+        assert_eq!(verdict(&[fault(descriptors), fault(space)], false), Some(ServerFault::Restart));
         assert_eq!(verdict(&[fault(space)], true), None);
-        assert_eq!(verdict(&[fault(descriptors), fault(sync)], false), Some(Verdict::Exit(fault(sync).reason)));
+        assert_eq!(verdict(&[fault(descriptors), fault(sync)], false), Some(ServerFault::Exit(fault(sync).reason)));
         assert_eq!(verdict(&[Halt { cause: HaltCause::Diverged, ..fault(sync) }], false), None);
     }
 }

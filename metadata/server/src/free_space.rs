@@ -2,7 +2,7 @@
 //! the verdict on a halted server, which depends on that space. It halts a server whose file system has shut down,
 //! because an idle one would not notice.
 
-use crate::failure::{Failures, Halt, Verdict};
+use crate::failure::{Failures, Halt, ServerFault};
 use crate::node::{Arrival, Inlet};
 use holdfast_journal::shortage::{RestartBackoff, can_write};
 use holdfast_metadata_core::Input;
@@ -41,7 +41,7 @@ pub(crate) async fn watch(
     halts: Receiver<Vec<Halt>>,
     mut idle: Receiver<bool>,
     backoff: RestartBackoff,
-) -> Verdict {
+) -> ServerFault {
     let mut low = false;
     let mut failures = Failures::new(backoff);
     let mut next = tokio::time::Instant::now();
@@ -77,7 +77,7 @@ pub(crate) async fn watch(
             inlet.send(Arrival::Input(Input::Room { low }));
         }
         let Some(verdict) = failures.look(Instant::now(), &halted, low) else { continue };
-        if verdict != Verdict::Restart || !failures.lacked_space() || takes_data(data.clone()).await {
+        if verdict != ServerFault::Restart || !failures.lacked_space() || takes_data(data.clone()).await {
             return verdict;
         }
         failures.postpone();

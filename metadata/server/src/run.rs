@@ -7,7 +7,7 @@ use crate::copy::{Copier, Disks, Running, Standing, Tap};
 use crate::directories::Register;
 use crate::disk::{self, DiskError, Shard};
 use crate::encryption;
-use crate::failure::Verdict;
+use crate::failure::ServerFault;
 use crate::free_space;
 use crate::history;
 use crate::launches::Launches;
@@ -345,8 +345,8 @@ async fn run_once(
         Some(Expelled::Superseded(reason)) => Err(Error::Superseded(reason)),
         None if died || !ended => Err(Error::Died),
         None => match verdict {
-            Some(Verdict::Exit(reason)) => Err(Error::Halted { reason, id: config.id }),
-            Some(Verdict::Restart) => {
+            Some(ServerFault::Exit(reason)) => Err(Error::Halted { reason, id: config.id }),
+            Some(ServerFault::Restart) => {
                 tracing::warn!("the shortage that halted this server has ended; restarting it");
                 record_clean_stop(&config, &node).await;
                 Ok(Ended::ShortageOver)

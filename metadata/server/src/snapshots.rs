@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 const ASKED_WITHIN: Duration = Duration::from_secs(30);
 
 /// The snapshots of one backup.
-struct Held {
+struct BackupSnapshots {
     number: u64,
     asked: Instant,
     views: [Option<Arc<dyn View>>; 2],
@@ -37,7 +37,7 @@ struct Held {
 struct Backups {
     /// The number of the newest one.
     begun: u64,
-    running: Option<Held>,
+    running: Option<BackupSnapshots>,
 }
 
 /// The table snapshots that a server holds for backups.
@@ -66,7 +66,7 @@ impl Snapshots {
         }
         backups.begun += 1;
         let number = backups.begun;
-        backups.running = Some(Held { number, asked: Instant::now(), views: [None, Some(view)] });
+        backups.running = Some(BackupSnapshots { number, asked: Instant::now(), views: [None, Some(view)] });
         drop(backups);
         tokio::spawn(self.clone().let_go_in_time(number));
         numbered(answer, number)

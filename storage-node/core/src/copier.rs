@@ -36,7 +36,7 @@ pub(crate) struct Asked {
 
 /// A copy that waits for its source.
 #[derive(Debug)]
-struct Waiting {
+struct WaitingCopy {
     copy: Asked,
     /// The read, as it was sent.
     read: GroupMessage,
@@ -59,7 +59,7 @@ struct Reader {
 pub(crate) struct Copier {
     last_number: u64,
     /// By token.
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: BTreeMap<u64, WaitingCopy>,
     /// By the id of the read.
     readers: BTreeMap<u64, Reader>,
     /// The nodes that have answered. The first message each way to any other only opens the stream, and is lost.
@@ -118,7 +118,7 @@ impl Copier {
         ctx.effects.push(deliver(read.clone(), Bytes::new()));
         let expires = copy.deadline.min(ctx.now + ctx.config.limits.request_wait);
         self.waiting
-            .insert(token, Waiting { copy, read, is_at_primary: to == view.primary, sent_at: ctx.now, expires });
+            .insert(token, WaitingCopy { copy, read, is_at_primary: to == view.primary, sent_at: ctx.now, expires });
     }
 
     /// Takes a message. Returns the read or the write that it calls for, with the payload.
@@ -158,7 +158,7 @@ impl Copier {
     fn on_answer(
         &mut self,
         ctx: &mut Ctx<'_>,
-        Waiting { mut copy, is_at_primary, .. }: Waiting,
+        WaitingCopy { mut copy, is_at_primary, .. }: WaitingCopy,
         answer: ChunkAnswer,
         bytes: Bytes,
     ) -> Option<(Asked, Bytes)> {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 /// A request that the core has not answered.
-struct Waiting {
+struct OpenRequest {
     respond: Reply,
     arrived: Instant,
     /// Its session, if this was the session's first request on the connection.
@@ -21,7 +21,7 @@ struct Waiting {
 #[derive(Default)]
 pub(crate) struct Requests {
     next: AtomicU64,
-    waiting: Mutex<BTreeMap<u64, Waiting>>,
+    waiting: Mutex<BTreeMap<u64, OpenRequest>>,
     /// Connections that a session's requests came over.
     links: Mutex<SessionLinks<Link>>,
 }
@@ -35,7 +35,7 @@ impl Requests {
             let link = respond.link();
             first = self.links.lock().insert(session, link.id(), link).then_some(session);
         }
-        self.waiting.lock().insert(id, Waiting { respond, arrived, first });
+        self.waiting.lock().insert(id, OpenRequest { respond, arrived, first });
         id
     }
 
@@ -43,7 +43,7 @@ impl Requests {
     ///
     /// Unless its session was `admitted`, the request leaves no trace, so made-up sessions cannot fill the table.
     pub fn take(&self, id: u64, admitted: bool) -> Option<(Reply, Instant)> {
-        let Waiting { respond, arrived, first } = self.waiting.lock().remove(&id)?;
+        let OpenRequest { respond, arrived, first } = self.waiting.lock().remove(&id)?;
         if let Some(session) = first.filter(|_| !admitted) {
             self.links.lock().remove(session, respond.link().id());
         }

@@ -38,7 +38,7 @@ use crate::service::Service;
 use crate::shell::Shell;
 use crate::status::{Missing, SharedStatus};
 use crate::timings::RequestTimings;
-use crate::verdict::{self, Verdict};
+use crate::verdict::{self, NodeFault};
 use holdfast_datadir::Keeper;
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
 use holdfast_rpc::files::Files;
@@ -511,23 +511,23 @@ impl Node {
                 }
                 _ = shutdown.wait_for(|stop| *stop) => break Ended::Asked,
                 verdict = &mut verdict => match verdict {
-                    Verdict::Restart(disk) => {
+                    NodeFault::Restart(disk) => {
                         tracing::warn!(%disk, "the shortage that failed this disk has ended; restarting the node");
                         break Ended::Restart { lasting: verdict::lasting(&self.shared_status) };
                     }
-                    Verdict::Arrived(disk) => {
+                    NodeFault::Arrived(disk) => {
                         tracing::info!(%disk, "this disk has become available; restarting the node to open it");
                         break Ended::Restart { lasting: verdict::lasting(&self.shared_status) };
                     }
-                    Verdict::Halted(group) => {
+                    NodeFault::Halted(group) => {
                         tracing::warn!(%group, "this group cannot go on without its halted replica; restarting the node");
                         break Ended::Restart { lasting: verdict::lasting(&self.shared_status) };
                     }
-                    Verdict::Stuck(group) => {
+                    NodeFault::Stuck(group) => {
                         tracing::error!(%group, "this group cannot go on without its halted replica, and a disk hangs");
                         return Err(Error::Died);
                     }
-                    Verdict::Exit(reasons) => return Err(Error::DisksFailed(reasons)),
+                    NodeFault::Exit(reasons) => return Err(Error::DisksFailed(reasons)),
                 },
                 _ = dead.wait_for(|dead| *dead) => return Err(Error::Died),
                 // None of the tasks ends unless it panics.

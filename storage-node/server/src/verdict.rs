@@ -21,7 +21,7 @@ pub(crate) fn lasting(status: &SharedStatus) -> BTreeMap<DiskId, String> {
 }
 
 /// Why the node cannot continue as it is.
-pub(crate) enum Verdict {
+pub(crate) enum NodeFault {
     /// The shortage that made this disk fail has ended.
     Restart(DiskId),
     /// This disk did not open, and may do so now.
@@ -35,7 +35,7 @@ pub(crate) enum Verdict {
 }
 
 /// Waits until the node must restart or exit.
-pub(crate) async fn verdict(status: &SharedStatus, config: &Config, backoff: RestartBackoff) -> Verdict {
+pub(crate) async fn verdict(status: &SharedStatus, config: &Config, backoff: RestartBackoff) -> NodeFault {
     let mut since: BTreeMap<DiskId, Instant> = BTreeMap::new();
     loop {
         tokio::time::sleep_until(holdfast_rpc::next_beat(NODE_HEARTBEAT)).await;
@@ -43,19 +43,19 @@ pub(crate) async fn verdict(status: &SharedStatus, config: &Config, backoff: Res
         if lasting.len() == status.disks.len() {
             tokio::time::sleep(EXIT_AFTER).await;
             let reasons: Vec<String> = lasting.iter().map(|(disk, why)| format!("disk {}: {why}", disk.0)).collect();
-            return Verdict::Exit(reasons.join("; "));
+            return NodeFault::Exit(reasons.join("; "));
         }
         // Closing waits for every disk, also for one that hangs.
         let hangs = status.disks.iter().any(|(.., vitals)| vitals.oldest() >= ROOM_LASTS);
         if let Some(group) = status.halted.get() {
             // Until the node has gone, fences wait for the halted replica.
-            return if hangs { Verdict::Stuck(*group) } else { Verdict::Halted(*group) };
+            return if hangs { NodeFault::Stuck(*group) } else { NodeFault::Halted(*group) };
         }
         let now = Instant::now();
         if let Some(disk) = status.arrived.get().filter(|_| !hangs)
             && now >= *since.entry(*disk).or_insert(now) + backoff.wait(ARRIVALS_WITHIN, now)
         {
-            return Verdict::Arrived(*disk);
+            return NodeFault::Arrived(*disk);
         }
         for (disk, _, vitals) in &status.disks {
             let Some(lasts) = vitals.failure.recovery().filter(|_| !hangs) else {
@@ -67,7 +67,7 @@ pub(crate) async fn verdict(status: &SharedStatus, config: &Config, backoff: Res
                 continue;
             }
             if vitals.failure.shortage() != Some(Shortage::Space) || takes_data(config, *disk).await {
-                return Verdict::Restart(*disk);
+                return NodeFault::Restart(*disk);
             }
             since.remove(disk);
         }

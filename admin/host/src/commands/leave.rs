@@ -262,7 +262,7 @@ async fn depart(host_dir: &HostDir, record: &Record) -> Result<()> {
     let registrar = Caller::of_member(host_dir, record)?;
     // It goes on if this command is killed.
     registrar.ask::<()>(&Request::Leave { secret: record.secret.clone(), is_lost: false }).await?;
-    let mut waiting = Waiting::new();
+    let mut waiting = Departure::new();
     let mut status = registrar.poll(record).await?;
     while !waiting.is_over(&status).await? {
         ensure!(
@@ -288,11 +288,11 @@ async fn depart(host_dir: &HostDir, record: &Record) -> Result<()> {
 }
 
 /// The wait for a departure.
-pub struct Waiting {
+pub struct Departure {
     reported: Instant,
 }
 
-impl Waiting {
+impl Departure {
     pub fn new() -> Self {
         Self { reported: Instant::now() }
     }

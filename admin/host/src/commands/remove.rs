@@ -1,7 +1,7 @@
 //! `holdfast host remove`: takes another host out of the cluster, and says what that host still knows.
 
 use crate::caller::Caller;
-use crate::commands::leave::{Confirm, Waiting};
+use crate::commands::leave::{Confirm, Departure};
 use crate::commands::secrets;
 use crate::local::host_dir::HostDir;
 use crate::local::paths::host_command;
@@ -48,7 +48,7 @@ pub async fn run(
             .ask(&request(AdminCommand::Describe { host: id.to_string() }))
             .await
     };
-    let mut waiting = Waiting::new();
+    let mut waiting = Departure::new();
     let Described { host, status, .. } = loop {
         let now = describe().await?;
         let is_cut_off = !now.status.votes && !now.status.is_up;

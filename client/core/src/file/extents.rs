@@ -7,7 +7,7 @@
 //!   one, and constant overwriting cannot postpone a flush. Each segment also knows its newest write.
 //! * `blocks` counts the dirty bytes of each request-sized block; `full` names the blocks that have no gap.
 
-use super::kept::Kept;
+use super::kept::KeptPieces;
 use bytes::Bytes;
 use holdfast_types::Instant;
 use holdfast_wire::chunk::ByteRange;
@@ -71,7 +71,7 @@ pub(crate) struct Extents {
     bytes: u64,
     block_bytes: u64,
     /// The bytes in the recovery journal: the dirty ones, and those in flight.
-    kept: Option<Box<Kept>>,
+    kept: Option<Box<KeptPieces>>,
 }
 
 /// A run of bytes taken out to be sent.

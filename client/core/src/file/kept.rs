@@ -8,12 +8,12 @@ const RECORD_OVERHEAD: u64 = 320;
 
 /// Invariant: pieces do not overlap and are not empty.
 #[derive(Default)]
-pub(crate) struct Kept {
+pub(crate) struct KeptPieces {
     pieces: BTreeMap<u64, Bytes>,
     changes: Vec<(u64, Option<Bytes>)>,
 }
 
-impl Kept {
+impl KeptPieces {
     /// Puts bytes in the place of what was there.
     pub fn insert(&mut self, offset: u64, bytes: Bytes) {
         if !bytes.is_empty() {
@@ -72,7 +72,7 @@ mod tests {
     fn changes_lead_to_the_newest_bytes_of_each_place() {
         for seed in 0..100 {
             let mut prng = Prng::new(seed);
-            let mut kept = Kept::default();
+            let mut kept = KeptPieces::default();
             let mut model = vec![None; 400];
             let mut records: BTreeMap<u64, Bytes> = BTreeMap::new();
             for number in 0..60 {

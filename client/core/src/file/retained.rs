@@ -7,7 +7,7 @@
 //! Invariant: every stored byte above the committed size is retained, or lies below `missing_to` or `copied_to`.
 
 use super::extents::SEGMENT_OVERHEAD;
-use super::kept::Kept;
+use super::kept::KeptPieces;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -96,7 +96,7 @@ impl Retained {
 
 /// The newest value of each byte, by offset, of pieces that are in the order of writing.
 pub(crate) fn flatten(pieces: &[(u64, Bytes)]) -> BTreeMap<u64, Bytes> {
-    let mut kept = Kept::default();
+    let mut kept = KeptPieces::default();
     for (at, piece) in pieces.iter() {
         kept.insert(*at, piece.clone());
     }

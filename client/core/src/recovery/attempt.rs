@@ -16,7 +16,7 @@ use holdfast_wire::resume::Claim;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The record of [`Held`]. The previous release does not read it, and sees a session that is over.
+/// The record of [`Holdings`]. The previous release does not read it, and sees a session that is over.
 pub(crate) const HELD: Key = Key(Kind::Session, 4, 0);
 
 /// A file that stays in use, with what it has yet to commit besides its size.
@@ -28,7 +28,7 @@ pub(crate) struct KeptFile {
 
 /// What the mount held when its session ended.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Held {
+pub(crate) struct Holdings {
     pub claim: Claim,
     /// Why the session ended.
     pub reason: String,
@@ -67,7 +67,7 @@ pub(crate) struct Regrant {
 
 /// What remains of an attempt that has succeeded.
 pub(crate) struct Finished {
-    pub held: Held,
+    pub held: Holdings,
     pub handles: Vec<Reopened>,
     pub lost: Vec<LostFile>,
     /// The claimed inodes that do not exist, sorted.
@@ -84,7 +84,7 @@ pub(crate) struct Finished {
 
 pub(crate) struct Attempt {
     stage: Stage,
-    held: Held,
+    held: Holdings,
     replay: Option<Replay>,
     grant: Option<Regrant>,
     statement: Option<Statement>,
@@ -100,7 +100,7 @@ pub(crate) struct Attempt {
 
 impl Attempt {
     pub fn new(
-        held: Held,
+        held: Holdings,
         replay: Option<Replay>,
         statement: Option<Statement>,
         handles: Vec<Reopened>,
@@ -121,7 +121,7 @@ impl Attempt {
     }
 
     /// Reads what [`Self::record`] has written.
-    pub fn recorded(journaled: &JournalRecords) -> Result<Option<(Held, Option<Replay>)>, CodecError> {
+    pub fn recorded(journaled: &JournalRecords) -> Result<Option<(Holdings, Option<Replay>)>, CodecError> {
         if let Some(value) = journaled.get(REPLAY) {
             let (held, replay) = value.read()?;
             return Ok(Some((held, Some(replay))));
@@ -147,7 +147,7 @@ impl Attempt {
         &self.handles
     }
 
-    pub fn held(&self) -> &Held {
+    pub fn held(&self) -> &Holdings {
         &self.held
     }
 

@@ -9,7 +9,7 @@ use holdfast_wire::overwrites::{DECLARED_MAX, Declaration};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The overwrites of an undeclared file.
-struct Waiting {
+struct UndeclaredWrites {
     first: Sequence,
     requests: BTreeSet<u64>,
 }
@@ -18,7 +18,7 @@ struct Waiting {
 #[derive(Default)]
 pub(crate) struct Declarations {
     declared: BTreeSet<InodeId>,
-    waiting: BTreeMap<InodeId, Waiting>,
+    waiting: BTreeMap<InodeId, UndeclaredWrites>,
     /// A request waits.
     is_awaited: bool,
     is_in_flight: bool,
@@ -31,7 +31,7 @@ impl Declarations {
 
     /// Has an undeclared file declared for the changes from `first` on. The `request` of an overwrite waits for that.
     pub fn want(&mut self, inode: InodeId, first: Sequence, request: Option<u64>) {
-        let waiting = self.waiting.entry(inode).or_insert(Waiting { first, requests: BTreeSet::new() });
+        let waiting = self.waiting.entry(inode).or_insert(UndeclaredWrites { first, requests: BTreeSet::new() });
         waiting.first = waiting.first.min(first);
         waiting.requests.extend(request);
         self.is_awaited |= request.is_some();

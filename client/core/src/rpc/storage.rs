@@ -188,7 +188,7 @@ pub(crate) struct Done<T> {
 }
 
 /// What a reply calls for.
-enum Verdict {
+enum FollowUp {
     Done(Result<ChunkReply, ClientError>),
     Retry { is_free: bool },
 }
@@ -439,16 +439,16 @@ impl<T: Copy> StorageRpc<T> {
         let service = primary(map, request.group);
         let verdict = match judge(request, result, &mut self.suspects_map)? {
             // The program may never open the file. A read that has joined the prefetch starts again, alone.
-            Verdict::Retry { .. } if request.is_prefetch => Verdict::Done(Err(ClientError::TimedOut)),
-            Verdict::Done(Err(ClientError::NoSpace)) if is_acknowledged(request) => {
+            FollowUp::Retry { .. } if request.is_prefetch => FollowUp::Done(Err(ClientError::TimedOut)),
+            FollowUp::Done(Err(ClientError::NoSpace)) if is_acknowledged(request) => {
                 let is_spent = std::mem::replace(&mut request.uses_reserve, true);
                 self.held.extend(is_spent.then_some(number));
-                Verdict::Retry { is_free: !is_spent }
+                FollowUp::Retry { is_free: !is_spent }
             }
             verdict => verdict,
         };
         match verdict {
-            Verdict::Retry { is_free } => {
+            FollowUp::Retry { is_free } => {
                 if is_free || is_urgent(&request.tag) || self.retries.may_retry(sink, service, number) {
                     let at = sink.now() + backoff(sink, request.attempts);
                     request.retry_at = Some(at);
@@ -456,7 +456,7 @@ impl<T: Copy> StorageRpc<T> {
                 }
                 Ok(None)
             }
-            Verdict::Done(result) => {
+            FollowUp::Done(result) => {
                 let done = self.remove(&mut sink.journal, number);
                 let in_flight = |number| self.requests.get(&number).map(|request| request.ticket.is_some());
                 self.due.extend(self.retries.on_answer(sink.now(), service, number, in_flight));
@@ -548,8 +548,8 @@ fn judge<T>(
     request: &mut StorageRequest<T>,
     result: Result<ChunkReply, Failure>,
     suspects_map: &mut bool,
-) -> Result<Verdict, End> {
-    let fail = |error| Ok(Verdict::Done(Err(error)));
+) -> Result<FollowUp, End> {
+    let fail = |error| Ok(FollowUp::Done(Err(error)));
     let violation = |detail| fail(ClientError::Protocol { detail });
     let reply = match result {
         Ok(reply) => reply,
@@ -560,7 +560,7 @@ fn judge<T>(
         }
         Err(_) => {
             *suspects_map = true;
-            return Ok(Verdict::Retry { is_free: false });
+            return Ok(FollowUp::Retry { is_free: false });
         }
     };
     let refusal = match (&request.op, &reply.answer) {
@@ -572,11 +572,11 @@ fn judge<T>(
         (ChunkOp::Allocated { from, .. }, ChunkAnswer::Allocated { through, .. }) if through < from => {
             return violation("the storage node's reply omits the requested chunks");
         }
-        (op, ChunkAnswer::Done { .. }) if op.is_change() => return Ok(Verdict::Done(Ok(reply))),
+        (op, ChunkAnswer::Done { .. }) if op.is_change() => return Ok(FollowUp::Done(Ok(reply))),
         (ChunkOp::Read { .. }, ChunkAnswer::Data { .. })
         | (ChunkOp::Made { .. }, ChunkAnswer::Made { .. })
         | (ChunkOp::LastChange { .. }, ChunkAnswer::LastChange(_))
-        | (ChunkOp::Allocated { .. }, ChunkAnswer::Allocated { .. }) => return Ok(Verdict::Done(Ok(reply))),
+        | (ChunkOp::Allocated { .. }, ChunkAnswer::Allocated { .. }) => return Ok(FollowUp::Done(Ok(reply))),
         (_, ChunkAnswer::Refused(refusal)) => refusal,
         _ => return violation("unexpected reply from a storage node"),
     };
@@ -590,12 +590,12 @@ fn judge<T>(
             request.damaged += 1;
             request.choice = Choice::RoundRobin;
             // The group works, and these retries are few. In its budget they would hold up those of other requests.
-            return Ok(Verdict::Retry { is_free: true });
+            return Ok(FollowUp::Retry { is_free: true });
         }
         Refusal::Damaged if request.attempts < DAMAGED_WRITES_MAX => {}
         Refusal::BadBlock | Refusal::Damaged => return fail(ClientError::Damaged),
         // The target's group works, so these retries do not use its budget.
-        Refusal::SourceUnread if request.attempts < COPY_ATTEMPTS_MAX => return Ok(Verdict::Retry { is_free: true }),
+        Refusal::SourceUnread if request.attempts < COPY_ATTEMPTS_MAX => return Ok(FollowUp::Retry { is_free: true }),
         Refusal::SourceUnread => return fail(ClientError::Refused { reason: refusal.to_string() }),
         Refusal::NoSpace => return fail(ClientError::NoSpace),
         Refusal::SessionEnded => return Err(End::other("a storage node reports that the session is over")),
@@ -605,5 +605,5 @@ fn judge<T>(
         Refusal::Malformed => return violation("a storage node rejected the request as invalid"),
     }
     let is_mismatch = matches!(refusal, Refusal::WrongEpoch { .. } | Refusal::NotPrimary | Refusal::OldMap { .. });
-    Ok(Verdict::Retry { is_free: is_mismatch && request.attempts <= MAP_MISMATCHES_FREE })
+    Ok(FollowUp::Retry { is_free: is_mismatch && request.attempts <= MAP_MISMATCHES_FREE })
 }

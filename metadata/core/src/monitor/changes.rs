@@ -34,7 +34,7 @@ const PATIENCE_TICKS: u64 = ticks(Duration::from_secs(15));
 const WAITING_MAX: usize = 4096;
 
 #[derive(Debug)]
-struct Waiting {
+struct AwaitedChange {
     request: Request,
     draft: Draft,
     until: u64,
@@ -43,7 +43,7 @@ struct Waiting {
 /// The requests whose effect has not shown yet.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<AwaitedChange>,
 }
 
 impl Changes {
@@ -82,7 +82,7 @@ impl Changes {
         if self.waiting.len() == WAITING_MAX {
             self.waiting.pop_front();
         }
-        self.waiting.push_back(Waiting {
+        self.waiting.push_back(AwaitedChange {
             request: request.clone(),
             draft: draft.by(from, cluster),
             until: tick + PATIENCE_TICKS,
@@ -92,7 +92,7 @@ impl Changes {
     /// Returns the events of the requests that have taken effect.
     pub(super) fn take_done(&mut self, cluster: &Cluster, tick: u64) -> Vec<Draft> {
         let mut done = Vec::new();
-        self.waiting.retain(|Waiting { request, draft, until }| {
+        self.waiting.retain(|AwaitedChange { request, draft, until }| {
             let is_done = tick <= *until && is_in_effect(request, cluster);
             done.extend(is_done.then(|| draft.clone()));
             tick <= *until && !is_done

@@ -19,7 +19,7 @@ pub(crate) type LogEnd = (Term, LogIndex);
 
 /// What to do with a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum MessageFate {
     Deliver,
     Drop,
     /// The sender is a leader whose entry at this index differs from the one committed here.
@@ -77,11 +77,11 @@ impl MessageFilter {
     }
 
     /// Checks a message before Raft gets it. Lowers a heartbeat's commit index if it is not valid for this log.
-    pub(super) fn screen(&self, raft: &mut Raft<LogStore>, message: &mut Message) -> Verdict {
+    pub(super) fn screen(&self, raft: &mut Raft<LogStore>, message: &mut Message) -> MessageFate {
         if !self.open {
-            return Verdict::Drop;
+            return MessageFate::Drop;
         }
-        let deliver_if = |condition| if condition { Verdict::Deliver } else { Verdict::Drop };
+        let deliver_if = |condition| if condition { MessageFate::Deliver } else { MessageFate::Drop };
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 deliver_if((Term(message.log_term), LogIndex(message.index)) >= self.floor)
@@ -92,20 +92,20 @@ impl MessageFilter {
             | MessageType::MsgTimeoutNow => deliver_if(message.reject || log_end(raft) >= self.floor),
             MessageType::MsgHeartbeat if message.term >= raft.term => {
                 screen_heartbeat(raft, message);
-                Verdict::Deliver
+                MessageFate::Deliver
             }
             MessageType::MsgAppend if message.term >= raft.term => {
-                contradiction(raft, message).map_or(Verdict::Deliver, Verdict::Diverged)
+                contradiction(raft, message).map_or(MessageFate::Deliver, MessageFate::Diverged)
             }
             MessageType::MsgAppendResponse if message.term == raft.term && raft.state == StateRole::Leader => {
                 let matched = raft.prs().get(message.from).map_or(0, |progress| progress.matched);
                 if message.reject && matched > 0 && message.index.min(message.reject_hint + 1) <= matched {
                     probe_again(raft, ServerId(message.from));
-                    return Verdict::Drop;
+                    return MessageFate::Drop;
                 }
                 deliver_if(message.reject || message.index <= raft.raft_log.last_index())
             }
-            _ => Verdict::Deliver,
+            _ => MessageFate::Deliver,
         }
     }
 }
@@ -146,7 +146,7 @@ fn contradiction(raft: &Raft<LogStore>, append: &Message) -> Option<LogIndex> {
     committed.find(differs).map(|(index, _)| LogIndex(index))
 }
 
-/// Why a server halts after [`Verdict::Diverged`].
+/// Why a server halts after [`MessageFate::Diverged`].
 pub(super) fn diverged(me: ServerId, leader: ServerId) -> String {
     format!(
         "this server holds committed changes that the leader, metadata server {}, has lost through a rolled-back directory. To keep a \

@@ -28,7 +28,7 @@ use crate::tables::applied::{self, AppliedRow};
 use crate::tables::members::MembersRow;
 use crate::txn::Hot;
 pub(crate) use event::{Event, Outcome, Token};
-use filter::{LogEnd, MessageFilter, Verdict};
+use filter::{LogEnd, MessageFate, MessageFilter};
 use holdfast_store::Table;
 use holdfast_types::fault::FaultKind;
 use holdfast_types::prng::Prng;
@@ -60,7 +60,7 @@ const INFLIGHT_MESSAGES_MAX: usize = 256;
 /// With this many log writes in flight (one running, one queued), proposals wait and are batched into the next write.
 const PERSISTS_BEFORE_WAITING: usize = 2;
 
-struct Waiting {
+struct WaitingProposal {
     token: Token,
     command: Command,
 }
@@ -106,7 +106,7 @@ pub(crate) struct Replica<M> {
     /// Records to write before any others, because recovery had to restart the log at the table's position.
     first_records: Vec<LogRecord>,
     /// Commands not yet passed to Raft.
-    queue: VecDeque<Waiting>,
+    queue: VecDeque<WaitingProposal>,
     /// The tick at which raft last refused a proposal.
     refused_at: Option<u64>,
     /// Tokens by index and term.
@@ -258,7 +258,7 @@ impl<M: Machine> Replica<M> {
 
     /// Queues a command. An event reports its outcome. The caller has checked that this server leads.
     pub(crate) fn propose(&mut self, token: Token, command: Command) {
-        self.queue.push_back(Waiting { token, command });
+        self.queue.push_back(WaitingProposal { token, command });
     }
 
     /// Commands not yet given to raft.
@@ -352,9 +352,9 @@ impl<M: Machine> Replica<M> {
         }
         match self.filter.screen(&mut self.node.raft, &mut message) {
             // An error means that raft ignores the message.
-            Verdict::Deliver => drop(self.node.step(message)),
-            Verdict::Drop => {}
-            Verdict::Diverged(index) => {
+            MessageFate::Deliver => drop(self.node.step(message)),
+            MessageFate::Drop => {}
+            MessageFate::Diverged(index) => {
                 self.halt(index, &Fail::Broken(filter::diverged(self.config.id, from)));
                 self.halt_cause = HaltCause::Diverged;
             }

@@ -116,7 +116,7 @@ impl Watcher {
 
 /// The answer to an applied mutation.
 #[derive(Debug)]
-struct Held {
+struct HeldAnswer {
     /// The session that gets it, and the file that it has changed.
     change: (SessionId, InodeId),
     waiters: Vec<Waiter>,
@@ -126,7 +126,7 @@ struct Held {
     until: u64,
 }
 
-impl Held {
+impl HeldAnswer {
     fn send(self, cx: &mut VolumesContext<'_>) {
         cx.answer_all(&self.waiters, &self.answer);
     }
@@ -139,7 +139,7 @@ pub(super) struct Announcements {
     /// The watchers with an announcement that is not due yet, and perhaps some more.
     announcing: BTreeSet<SessionId>,
     requests: Requests,
-    held: Vec<Held>,
+    held: Vec<HeldAnswer>,
     /// The sessions that have taken write leases back for a replay. Only those cover files that others have open.
     resumed: BTreeSet<SessionId>,
     /// The last announced size of each file, with what tells it from an equal size before a truncation. An overwrite
@@ -196,7 +196,7 @@ impl Announcements {
         answer: Answer,
     ) {
         let awaited = self.announce(cx, leases, resized);
-        let held = Held {
+        let held = HeldAnswer {
             change: (resized.by, resized.file.inode),
             waiters,
             answer,

@@ -31,7 +31,7 @@ use super::reply_cache::live;
 use super::resumed::latest;
 use super::snapshotting::Snapshotting;
 use super::take_queries::TakeQueries;
-use super::waiting::Waiting;
+use super::waiting::SessionWaits;
 use crate::api::ChunkFailure;
 use crate::command::VolumesCommand;
 use crate::error::{Applied, Fail};
@@ -66,7 +66,7 @@ pub(crate) struct VolumesLead {
     announcements: Announcements,
     feeds: Feeds,
     numbers: UnusedNumbers,
-    waiting: Waiting,
+    waiting: SessionWaits,
     cleaner: Cleaner,
     end_waits: EndWaits,
     measuring: Measuring,

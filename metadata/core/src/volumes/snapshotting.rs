@@ -18,7 +18,7 @@ use super::generations;
 use super::leasing::Leasing;
 use super::pending::Purpose;
 use super::unflushed::holds_writable;
-use super::waiting::Waiting;
+use super::waiting::SessionWaits;
 use super::{absences, families, following};
 use crate::api::ticks;
 use crate::cluster::snapshots;
@@ -223,7 +223,7 @@ impl Snapshotting {
     }
 
     /// Advances every attempt as far as possible.
-    pub(super) fn drive(&mut self, cx: &mut VolumesContext<'_>, leasing: &mut Leasing, waiting: &mut Waiting) {
+    pub(super) fn drive(&mut self, cx: &mut VolumesContext<'_>, leasing: &mut Leasing, waiting: &mut SessionWaits) {
         if !std::mem::take(&mut self.look) {
             return;
         }

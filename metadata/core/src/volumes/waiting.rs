@@ -59,7 +59,7 @@ pub(super) type Blockers = [Claims; 5];
 
 /// The leader's in-memory state of sessions.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(super) struct SessionWaits {
     /// The volumes that the next drive looks at.
     due: BTreeSet<VolumeId>,
     /// The volumes that wait for time to pass, or for work outside their sessions.
@@ -82,7 +82,7 @@ pub(super) struct Waiting {
     to_park: Vec<(SessionId, bool)>,
 }
 
-impl Waiting {
+impl SessionWaits {
     /// Restarts every timer when this server becomes leader.
     pub(super) fn begin(&mut self, cx: &mut VolumesContext<'_>) {
         self.one_active_since.clear();

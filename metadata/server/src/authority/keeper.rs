@@ -219,9 +219,7 @@ impl Keeper {
 
     async fn import(&self, key: Secret) -> Result<(Answer, Option<Audit>), String> {
         if !self.is_enabled() {
-            return Err(
-                "the cluster has not formed yet, or its upgrade is not finalized; see `holdfast admin status`".into()
-            );
+            return Err("the cluster has not formed yet, or its upgrade is not finalized; see `holdfast status`".into());
         }
         let roots = self.state.lock().roots.clone();
         Authority::open(self.cluster, roots.clone(), &key.0).map_err(|error| error.to_string())?;

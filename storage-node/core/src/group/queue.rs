@@ -21,7 +21,7 @@ use crate::group::repair::Repairs;
 use crate::group::rounds::skips_round;
 use crate::group::take_back::{TakeBack, note_cut};
 use crate::group::versions::{Goal, Intent, Step, Versions};
-use crate::group::waiting::{Lookup, Waiting, Wanted};
+use crate::group::waiting::{Lookup, UnnumberedRequest, Wanted};
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOutcome, Made, Origin};
 use crate::node_state::Ctx;
 use crate::plan::is_read;
@@ -68,8 +68,8 @@ impl SessionHistory {
 #[derive(Debug, Default)]
 pub(crate) struct RequestQueue {
     /// The changes, in the order of arrival.
-    waiting: VecDeque<Waiting>,
-    waiting_reads: VecDeque<Waiting>,
+    waiting: VecDeque<UnnumberedRequest>,
+    waiting_reads: VecDeque<UnnumberedRequest>,
     /// The floor and recent changes of each session.
     sessions: BTreeMap<SessionId, SessionHistory>,
     versions: Versions,
@@ -87,7 +87,7 @@ impl RequestQueue {
         request: ChunkRequest,
         payload: &Bytes,
         deadline: Instant,
-    ) -> Result<Option<Waiting>, Refusal> {
+    ) -> Result<Option<UnnumberedRequest>, Refusal> {
         let ChunkRequest { session, sequence, tracking, ends, .. } = request;
         let origin = Origin { session, sequence, tracking, ends };
         let requester = Requester { session, layer: request.snapshot };
@@ -99,14 +99,15 @@ impl RequestQueue {
         if !request.op.is_change() {
             let needs_round = !skips_round(ctx, &request);
             let wanted = Wanted::Read { op: request.op, needs_round };
-            return Ok(Some(Waiting::new(ctx, asker, tenant, wanted, deadline)));
+            return Ok(Some(UnnumberedRequest::new(ctx, asker, tenant, wanted, deadline)));
         }
         if let ChunkOp::TakeBack { chunk, .. } = request.op {
             // It needs no place in a session's order, because a duplicate finds its blocks taken back.
             let wanted =
                 Wanted::Change(change::from_client(&request.op, payload)?, Span::Keys(KeyRange::versions(chunk)));
-            let waiting = Waiting::new(ctx, Asker { origin: Origin::MEMBERS, ..asker }, tenant, wanted, deadline);
-            return Ok(Some(Waiting { take_back: Some(TakeBack::Due), ..waiting }));
+            let waiting =
+                UnnumberedRequest::new(ctx, Asker { origin: Origin::MEMBERS, ..asker }, tenant, wanted, deadline);
+            return Ok(Some(UnnumberedRequest { take_back: Some(TakeBack::Due), ..waiting }));
         }
         if !request.session.is_service() && request.sequence == Sequence(0) {
             return Err(Refusal::Malformed);
@@ -144,11 +145,19 @@ impl RequestQueue {
         ) {
             lookup = Lookup::Due;
         }
-        Ok(Some(Waiting { lookup, ..Waiting::new(ctx, asker, tenant, Wanted::Change(change, span), deadline) }))
+        Ok(Some(UnnumberedRequest {
+            lookup,
+            ..UnnumberedRequest::new(ctx, asker, tenant, Wanted::Change(change, span), deadline)
+        }))
     }
 
     /// Queues a request, unless the queues are full. `reading` is the number of reads in flight.
-    pub(crate) fn enqueue(&mut self, ctx: &mut Ctx<'_>, waiting: Waiting, reading: usize) -> Result<(), Refusal> {
+    pub(crate) fn enqueue(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        waiting: UnnumberedRequest,
+        reading: usize,
+    ) -> Result<(), Refusal> {
         let limits = &ctx.config.limits;
         let busy = || Refusal::NotServing { reason: "too many requests are queued".into() };
         match &waiting.wanted {
@@ -190,7 +199,7 @@ impl RequestQueue {
         sequence: Sequence,
         result: Result<LocalOutcome, LocalError>,
     ) -> bool {
-        let asked = |waiting: &Waiting| waiting.is_from(session, sequence) && waiting.lookup == Lookup::Asked;
+        let asked = |waiting: &UnnumberedRequest| waiting.is_from(session, sequence) && waiting.lookup == Lookup::Asked;
         let Some(at) = self.waiting.iter().position(asked) else { return false };
         let waiting = &mut self.waiting[at];
         let refused = match result {
@@ -220,7 +229,7 @@ impl RequestQueue {
     pub(crate) fn look_up_again(&mut self) {
         self.versions.forget();
         self.lost.doubt_all();
-        self.waiting.iter_mut().for_each(Waiting::begin_again);
+        self.waiting.iter_mut().for_each(UnnumberedRequest::begin_again);
     }
 
     /// Merges a retry with the same change if it is queued or in flight. Only the newest request gets the result.
@@ -228,7 +237,7 @@ impl RequestQueue {
         if pipeline.join_retry(ctx, id, origin, change) {
             return true;
         }
-        let waits = |waiting: &&mut Waiting| match &waiting.wanted {
+        let waits = |waiting: &&mut UnnumberedRequest| match &waiting.wanted {
             Wanted::Change(other, _) => waiting.asker.origin.key() == origin.key() && repeats(change, other),
             Wanted::Read { .. } => false,
         };
@@ -265,7 +274,7 @@ impl RequestQueue {
         Ok(())
     }
 
-    fn refuse_stale(&mut self, ctx: &mut Ctx<'_>, is_stale: impl Fn(&Waiting) -> bool) {
+    fn refuse_stale(&mut self, ctx: &mut Ctx<'_>, is_stale: impl Fn(&UnnumberedRequest) -> bool) {
         self.waiting.retain(|waiting| {
             let is_stale = check!("a waiting change becomes stale", is_stale(waiting));
             if is_stale {
@@ -277,7 +286,7 @@ impl RequestQueue {
     }
 
     /// Takes the oldest queued read.
-    pub(crate) fn next_read(&mut self) -> Option<Waiting> {
+    pub(crate) fn next_read(&mut self) -> Option<UnnumberedRequest> {
         self.waiting_reads.pop_front()
     }
 
@@ -353,7 +362,7 @@ impl RequestQueue {
                 at += 1;
                 continue;
             }
-            let Waiting { asker, tenant, pieces, arrived, .. } = self.waiting[at];
+            let UnnumberedRequest { asker, tenant, pieces, arrived, .. } = self.waiting[at];
             let may_ask = !delayed.contains(&asker.origin.session) && !pieces.is_in_flight(pipeline.committed());
             let applicant = Applicant { tenant, group: base.group, arrived };
             let admit = || ctx.node_state.fairness.admit(applicant, base.view.members(), ctx.now);
@@ -390,8 +399,9 @@ impl RequestQueue {
         ctx: &mut Ctx<'_>,
         at: usize,
     ) -> Result<Option<Step>, Refusal> {
-        let Waiting { wanted: Wanted::Change(change, span), asker, planning, space, edges, take_back, .. } =
-            &mut self.waiting[at]
+        let UnnumberedRequest {
+            wanted: Wanted::Change(change, span), asker, planning, space, edges, take_back, ..
+        } = &mut self.waiting[at]
         else {
             return Ok(None);
         };
@@ -501,7 +511,7 @@ impl RequestQueue {
             }
             let span = Span::of(&op.change);
             if let Some(keys) = span.keys().filter(|_| op.reshapes) {
-                let near = |waiting: &&mut Waiting| waiting.overlaps(&Span::Keys(keys));
+                let near = |waiting: &&mut UnnumberedRequest| waiting.overlaps(&Span::Keys(keys));
                 for waiting in self.waiting.iter_mut().filter(near) {
                     waiting.planning.disturb(keys);
                 }
@@ -527,7 +537,7 @@ impl RequestQueue {
     }
 
     pub(crate) fn waiting_bytes(&self) -> usize {
-        self.waiting.iter().map(Waiting::bytes).sum()
+        self.waiting.iter().map(UnnumberedRequest::bytes).sum()
     }
 
     /// Whether no request is queued.

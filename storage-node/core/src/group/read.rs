@@ -14,7 +14,7 @@ use crate::group::checks::Checks;
 use crate::group::pipeline::{Pipeline, refusal};
 use crate::group::rounds::Rounds;
 use crate::group::verification::{Verified, are_given_up};
-use crate::group::waiting::{Waiting, Wanted};
+use crate::group::waiting::{UnnumberedRequest, Wanted};
 use crate::local::{BadBlock, KeyRange, LocalCommand, LocalError, LocalOutcome, Made, Version};
 use crate::node_state::Ctx;
 use crate::plan;
@@ -70,7 +70,13 @@ pub(crate) struct Reads {
 
 impl Reads {
     /// Starts the disk read of a request, and a round if it needs one.
-    pub(crate) fn start(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>, waiting: Waiting) {
+    pub(crate) fn start(
+        &mut self,
+        pipeline: &Pipeline,
+        base: &mut Base,
+        ctx: &mut Ctx<'_>,
+        waiting: UnnumberedRequest,
+    ) {
         let Wanted::Read { op, needs_round } = waiting.wanted else { return };
         let group = base.group;
         let family = op.volume();

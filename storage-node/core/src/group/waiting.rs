@@ -15,7 +15,7 @@ use holdfast_wire::disk_use::Tenant;
 
 /// A request without a number.
 #[derive(Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct UnnumberedRequest {
     pub(crate) asker: Asker,
     pub(crate) wanted: Wanted,
     pub(super) tenant: Tenant,
@@ -56,7 +56,7 @@ pub(super) enum Lookup {
     Asked,
 }
 
-impl Waiting {
+impl UnnumberedRequest {
     /// A request that has just arrived, and whose sender gives up at `deadline`.
     pub(super) fn new(ctx: &Ctx<'_>, asker: Asker, tenant: Tenant, wanted: Wanted, deadline: Instant) -> Self {
         Self {

@@ -14,13 +14,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-const FILE: KeptFile<Kept> = KeptFile::new(".scrubs.toml", Format::Toml);
+const FILE: KeptFile<ScrubRecord> = KeptFile::new(".scrubs.toml", Format::Toml);
 /// Rows that are read back: far more groups than a disk is meant to have.
 const ROWS_MAX: usize = 65_536;
 
 /// The file's content.
 #[derive(Default, Serialize, Deserialize)]
-struct Kept {
+struct ScrubRecord {
     #[serde(default)]
     scrubs: Vec<Row>,
 }
@@ -91,7 +91,7 @@ impl ScrubFile {
             let Some(directory) = self.directories.get(&disk) else { continue };
             let scrubs =
                 self.state.lock().rows.iter().filter(|((of, _), _)| *of == disk).map(|(_, row)| *row).collect();
-            FILE.save(directory, &Kept { scrubs });
+            FILE.save(directory, &ScrubRecord { scrubs });
         }
     }
 }

@@ -8,11 +8,11 @@ use crate::kept::{Format, KeptFile};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-const FILE: KeptFile<Kept> = KeptFile::new(".metadata-servers.toml", Format::Toml);
+const FILE: KeptFile<ServersRecord> = KeptFile::new(".metadata-servers.toml", Format::Toml);
 
 /// The file's content.
 #[derive(Serialize, Deserialize)]
-struct Kept {
+struct ServersRecord {
     metadata: Vec<MetadataServer>,
 }
 
@@ -47,7 +47,7 @@ impl ServersFile {
 
     /// Atomically replaces the stored list.
     pub fn keep(&self, servers: Vec<MetadataServer>) {
-        let kept = Kept { metadata: servers };
+        let kept = ServersRecord { metadata: servers };
         if let Some(spare) = &self.spare {
             // That directory may well be read-only, as in a pod.
             let _ = FILE.replace(spare, &kept);

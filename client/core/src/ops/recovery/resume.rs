@@ -30,7 +30,7 @@ use crate::ops::state::context::{Context, FileData, Sharing};
 use crate::ops::state::mount::Mount;
 use crate::ops::state::purpose::{Purpose, SessionPurpose, Tagged};
 use crate::ops::state::requester::Requester;
-use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, PlacedAppend, REPLAY, STATEMENT};
+use crate::recovery::{Attempt, Finished, HELD, Holdings, KeptFile, PlacedAppend, REPLAY, STATEMENT};
 use crate::recovery_journal::{Key, Kind};
 use crate::rpc::{MetadataRpc, Tag};
 use crate::sink::{Doubt, Sink, WaitFor};
@@ -160,7 +160,7 @@ fn suspend(
         buffered: Vec::from_iter(buffered),
     };
     let lost_bytes = data.files.iter().map(File::unsafe_bytes).sum();
-    let held = Held { claim, reason, nonce: nonce(&mut cx.sink), files, dropped, lost_bytes, lost_changes };
+    let held = Holdings { claim, reason, nonce: nonce(&mut cx.sink), files, dropped, lost_bytes, lost_changes };
     let mut attempt = Attempt::new(held, replay, Some(statement), handles, lost);
     attempt.set_appends(appends);
     attempt
@@ -228,7 +228,7 @@ fn start_over(mount: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) 
         }
         cx.sink.expire(Expired::All);
         let lost = attempt.lost().to_vec();
-        let &Held { lost_bytes, lost_changes, .. } = held;
+        let &Holdings { lost_bytes, lost_changes, .. } = held;
         cx.sink.notify(Notice::SessionOver { reason, unmounted: false, lost_bytes, lost, lost_changes });
     } else {
         attempt.record(&mut cx.sink.journal);

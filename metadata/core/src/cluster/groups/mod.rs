@@ -32,7 +32,7 @@ pub(crate) struct Groups {
 
 /// The number of groups on a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Kept {
+pub(crate) struct GroupCount {
     /// Groups with a home on the disk.
     pub(crate) homes: u32,
     /// Groups that are leaving the disk.
@@ -43,7 +43,7 @@ pub(crate) struct Kept {
 struct Index {
     /// The groups that have a home, former home or member on each node.
     of: BTreeMap<NodeId, BTreeSet<GroupId>>,
-    kept: BTreeMap<Place, Kept>,
+    kept: BTreeMap<Place, GroupCount>,
     /// The homes on each disk, by set and by the bit length of the group's number.
     homes: BTreeMap<(Place, SetId, u32), u32>,
     /// The current and former homes on each disk, by pool.
@@ -145,7 +145,7 @@ impl Groups {
     }
 
     /// The disks that are a current or former home of any group.
-    pub(super) fn kept(&self) -> &BTreeMap<Place, Kept> {
+    pub(super) fn kept(&self) -> &BTreeMap<Place, GroupCount> {
         &self.index.kept
     }
 
@@ -234,10 +234,10 @@ impl Index {
         self.astray.remove(&group);
     }
 
-    fn release(&mut self, place: Place, one: impl FnOnce(&mut Kept)) {
+    fn release(&mut self, place: Place, one: impl FnOnce(&mut GroupCount)) {
         let kept = self.kept.get_mut(&place).expect("every disk that a row names is registered");
         one(kept);
-        if *kept == Kept::default() {
+        if *kept == GroupCount::default() {
             self.kept.remove(&place);
         }
     }

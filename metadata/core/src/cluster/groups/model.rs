@@ -8,7 +8,7 @@
 //! * Progress: all three disks are in sync again and the write is acknowledged. An operator may have to consent to a
 //!   restart, but only after disk 0 was exchanged, and never to a loss.
 
-use super::source::{Candidates, Presence, Verdict};
+use super::source::{Candidates, GroupRemedy, Presence};
 use super::views::{lead_by_syncing, next_last_writable, next_view};
 use crate::cluster::placement::Place;
 use crate::command::ViewStep;
@@ -131,7 +131,7 @@ impl Group {
         next
     }
 
-    fn verdict(&self, state: &State) -> Verdict {
+    fn verdict(&self, state: &State) -> GroupRemedy {
         let evidence = state.disks.map(|Disk { directory, incarnation, .. }| {
             let is_known = |earlier: &u8| directory.incarnations & 1 << earlier != 0;
             let record = |earlier: u8| IncarnationRecord { incarnation: Incarnation(earlier.into()), closed: false };
@@ -164,11 +164,11 @@ impl Group {
         if !view.in_sync.iter().any(|member| state.runs(*member)) {
             let is_asked = state.exchange == Exchange::Done && state.disks.iter().all(|disk| disk.is_running);
             match self.verdict(state) {
-                Verdict::Restart { step, .. } => steps.push((("restart", 0), self.apply(state, vec![step]))),
-                Verdict::Blocked { step, why } if is_asked && why.risk == Risk::Unconfirmed => {
+                GroupRemedy::Restart { step, .. } => steps.push((("restart", 0), self.apply(state, vec![step]))),
+                GroupRemedy::Blocked { step, why } if is_asked && why.risk == Risk::Unconfirmed => {
                     steps.push((("the operator consents", 0), self.apply(state, vec![step])));
                 }
-                Verdict::Blocked { .. } | Verdict::Undecided => {}
+                GroupRemedy::Blocked { .. } | GroupRemedy::Undecided => {}
             }
             return;
         }

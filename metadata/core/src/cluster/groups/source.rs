@@ -30,7 +30,7 @@ pub(crate) enum Presence<'a> {
 
 /// What can be done for a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum GroupRemedy {
     /// No copy is reachable, or a node has yet to report.
     Undecided,
     /// The step loses no data. Unless `is_final`, more in-sync members may return, and waiting spares them a resync.
@@ -77,11 +77,11 @@ pub(crate) struct Candidates<'a, F> {
 
 impl<'a, F: Fn(Place) -> Presence<'a>> Candidates<'a, F> {
     /// Applies the checks described in the module header.
-    pub(crate) fn verdict(&self) -> Verdict {
-        self.decide().unwrap_or(Verdict::Undecided)
+    pub(crate) fn verdict(&self) -> GroupRemedy {
+        self.decide().unwrap_or(GroupRemedy::Undecided)
     }
 
-    fn decide(&self) -> Option<Verdict> {
+    fn decide(&self) -> Option<GroupRemedy> {
         let in_sync = &self.row.view.in_sync;
         let is_former = |member: &MemberId| {
             self.row.kept().contains(&home(*member)) && in_sync.iter().all(|listed| home(*listed) != home(*member))
@@ -105,7 +105,7 @@ impl<'a, F: Fn(Place) -> Presence<'a>> Candidates<'a, F> {
             trusted.filter(|replica| !is_complete || is_in_sync(home(replica.member))).collect();
         let Some(newest) = trusted.iter().map(|replica| replica.last).max() else {
             let step = self.newest_copy()?;
-            return Some(Verdict::Blocked { step, why: blocked(Risk::DataLoss, absent, &back) });
+            return Some(GroupRemedy::Blocked { step, why: blocked(Risk::DataLoss, absent, &back) });
         };
         let whole = trusted.iter().filter(|replica| replica.last == newest || replica.trust == Trust::Complete);
         let (listed, former): (Vec<_>, Vec<_>) =
@@ -121,9 +121,9 @@ impl<'a, F: Fn(Place) -> Presence<'a>> Candidates<'a, F> {
         let is_contradicted = back.iter().any(|replica| replica.last > newest);
         let is_confirmed = is_complete || (!is_contradicted && (is_compared || absent.is_empty()));
         Some(if missing < in_sync.len() && is_confirmed {
-            Verdict::Restart { step, is_final: missing == 0 }
+            GroupRemedy::Restart { step, is_final: missing == 0 }
         } else {
-            Verdict::Blocked { step, why: blocked(Risk::Unconfirmed, absent, &back) }
+            GroupRemedy::Blocked { step, why: blocked(Risk::Unconfirmed, absent, &back) }
         })
     }
 

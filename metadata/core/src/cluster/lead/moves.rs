@@ -3,7 +3,7 @@
 use super::plan::{Plan, Planned, Read, require_ready};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::deleted::retention::Retention;
-use crate::cluster::moves::move_guard::{MoveGuard, Verdict};
+use crate::cluster::moves::move_guard::{MoveGuard, MoverVerdict};
 use crate::cluster::moves::move_plan;
 use crate::cluster::nodes::Nodes;
 use crate::command::{ClusterCommand, MoveCommand};
@@ -25,8 +25,8 @@ pub(super) fn plan(
             MoveCommand::Begin { volume, labels_version, nonce, create: create.map(Box::new) }
         }
         MovesRequest::Change { volume, change } => match guard.screen(cx, nodes.liveness(cx), volume, change)? {
-            Verdict::Propose(change) => MoveCommand::Change { volume, change, clock_ms: retention.clock_ms(cx) },
-            Verdict::Decline(status) => return Ok(Plan::Answer(Response::Moves(vec![*status]))),
+            MoverVerdict::Propose(change) => MoveCommand::Change { volume, change, clock_ms: retention.clock_ms(cx) },
+            MoverVerdict::Decline(status) => return Ok(Plan::Answer(Response::Moves(vec![*status]))),
         },
     };
     Ok(Plan::Propose(ClusterCommand::Move(command)))

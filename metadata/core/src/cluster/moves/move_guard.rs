@@ -36,7 +36,7 @@ const LOOK_TICKS: u64 = ticks(Duration::from_millis(250));
 pub(crate) type Cancellations = Vec<(VolumeId, ClusterCommand)>;
 
 /// What becomes of a mover's request.
-pub(crate) enum Verdict {
+pub(crate) enum MoverVerdict {
     Propose(MoveChange),
     /// The switch must not happen now. The mover gets the move's state, as for any other such switch.
     Decline(Box<Move>),
@@ -59,29 +59,29 @@ impl MoveGuard {
         live: Liveness<'_>,
         volume: VolumeId,
         change: MoveChange,
-    ) -> Result<Verdict, MetadataError> {
-        let Some(row) = live.machine.moves.get(volume) else { return Ok(Verdict::Propose(change)) };
+    ) -> Result<MoverVerdict, MetadataError> {
+        let Some(row) = live.machine.moves.get(volume) else { return Ok(MoverVerdict::Propose(change)) };
         let is_out = || outage(live, cx.shards, row.copy).is_some();
         match change {
             MoveChange::Renew { attempt, activity: Activity::Ready } if is_out() => {
-                Ok(Verdict::Propose(MoveChange::Renew { attempt, activity: Activity::Copying }))
+                Ok(MoverVerdict::Propose(MoveChange::Renew { attempt, activity: Activity::Copying }))
             }
             MoveChange::Switch { attempt, .. } if attempt == row.attempt => {
                 let earlier = self.switches.remove(&row.copy).filter(|(asked, _)| *asked == change);
                 if is_out() || shortage_for(live, cx.shards, row.copy).is_some() {
                     let status = move_rules::status(live.machine, volume, &row, cx.clock.stamp());
-                    return Ok(Verdict::Decline(Box::new(status)));
+                    return Ok(MoverVerdict::Decline(Box::new(status)));
                 }
                 // Earlier heartbeats show neither a node that has just died nor the space that the last pass took.
                 let since = earlier.map_or(live.ticks, |(_, tick)| tick);
                 if is_heard_after(live, SetId::of(row.copy), since) {
-                    return Ok(Verdict::Propose(change));
+                    return Ok(MoverVerdict::Propose(change));
                 }
                 self.switches.insert(row.copy, (change, since));
                 Err(MetadataError::Unavailable { reason: "the move waits for the heartbeats of its target".into() })
             }
             MoveChange::Renew { .. } | MoveChange::Switch { .. } | MoveChange::Cancel { .. } => {
-                Ok(Verdict::Propose(change))
+                Ok(MoverVerdict::Propose(change))
             }
         }
     }

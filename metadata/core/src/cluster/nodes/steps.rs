@@ -12,7 +12,7 @@
 //! * A disk with a new incarnation is a different member.
 
 use crate::api::ticks;
-use crate::cluster::groups::source::{Candidates, Presence, Verdict};
+use crate::cluster::groups::source::{Candidates, GroupRemedy, Presence};
 use crate::cluster::liveness::Liveness;
 use crate::cluster::liveness::heard::DiskHealth;
 use crate::cluster::liveness::slow::Slow;
@@ -109,7 +109,7 @@ impl ViewPlanner {
         }
         // A member with no heartbeat yet may have kept its incarnation, and a restarted disk may have yet to report.
         *unsure |= in_sync().any(|(_, health)| matches!(health, DiskHealth::Unknown | DiskHealth::OtherIncarnation));
-        let Verdict::Restart { step, is_final } = verdict(live, group, row) else {
+        let GroupRemedy::Restart { step, is_final } = verdict(live, group, row) else {
             self.reforming.remove(&group);
             return steps;
         };
@@ -260,12 +260,12 @@ fn health_of_members(live: Liveness<'_>, row: &GroupRow) -> Vec<(MemberId, DiskH
 }
 
 /// Decides how a group can restart. Undecided while any in-sync member may still run in its listed incarnation.
-fn verdict(live: Liveness<'_>, group: GroupId, row: &GroupRow) -> Verdict {
+fn verdict(live: Liveness<'_>, group: GroupId, row: &GroupRow) -> GroupRemedy {
     let has_ended = |(member, health): (MemberId, DiskHealth)| {
         !row.view.in_sync.contains(&member) || matches!(health, DiskHealth::Gone | DiskHealth::OtherIncarnation)
     };
     if row.view.is_dormant() || !health_of_members(live, row).into_iter().all(has_ended) {
-        return Verdict::Undecided;
+        return GroupRemedy::Undecided;
     }
     let machine = live.machine;
     let presence = |(node, disk)| {
@@ -285,7 +285,7 @@ pub(crate) fn blocked_groups<'a>(
     groups: impl Iterator<Item = (GroupId, &'a GroupRow)>,
 ) -> impl Iterator<Item = (ViewChange, BlockedGroups)> {
     groups.filter_map(move |(group, row)| {
-        let Verdict::Blocked { step, why } = verdict(live, group, row) else { return None };
+        let GroupRemedy::Blocked { step, why } = verdict(live, group, row) else { return None };
         Some((ViewChange { group, epoch: row.view.epoch, steps: vec![step] }, why))
     })
 }

@@ -5,7 +5,7 @@ use super::holds;
 use super::queue::MutationRequest;
 use super::searches::{Holders, Progress, Searches};
 use super::table::LeaseTable;
-use super::takings::{Effect, Take, Takings, Verdict};
+use super::takings::{Effect, Take, TakingVerdict, Takings};
 use super::view::{Place, View};
 use crate::command::{Act, Taking};
 use crate::tables::absence::{self, WatchRow};
@@ -136,7 +136,7 @@ impl TakingArbiter<'_> {
     }
 
     fn is_free(&mut self, take: Take, holders: &[SessionId], out: &mut Decisions<'_>) -> bool {
-        let Verdict::Held(prompted) = self.takings.ask(take, holders, self.view.now, self.view.ticks) else {
+        let TakingVerdict::Held(prompted) = self.takings.ask(take, holders, self.view.now, self.view.ticks) else {
             return true;
         };
         if !prompted.is_empty() {

@@ -76,7 +76,7 @@ enum Leave {
 
 /// The answer to a taker.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum TakingVerdict {
     Free,
     /// It waits. The leader must prompt these holders to renew, and has prompted any others before.
     Held(Vec<SessionId>),
@@ -93,11 +93,11 @@ pub(crate) struct Takings {
 
 impl Takings {
     /// Asks for a file that these other sessions hold. The caller repeats that until it can [`Self::take`] the file.
-    pub(crate) fn ask(&mut self, take: Take, holders: &[SessionId], now: Instant, tick: u64) -> Verdict {
+    pub(crate) fn ask(&mut self, take: Take, holders: &[SessionId], now: Instant, tick: u64) -> TakingVerdict {
         let key = (take.place, take.taker);
         let asked: Vec<SessionId> = holders.iter().copied().filter(|holder| !self.has_leave(take, *holder)).collect();
         if asked.is_empty() {
-            return Verdict::Free;
+            return TakingVerdict::Free;
         }
         let new = || Wish { act: None, heard: BTreeSet::new(), unheard: BTreeSet::new(), since: now, repeated: tick };
         let wish = self.wishes.entry(key).or_insert_with(new);
@@ -106,9 +106,9 @@ impl Takings {
         wish.unheard.retain(|holder| holders.contains(holder));
         let awaited: Vec<SessionId> = asked.into_iter().filter(|holder| !wish.heard.contains(holder)).collect();
         if awaited.is_empty() {
-            return Verdict::Free;
+            return TakingVerdict::Free;
         }
-        Verdict::Held(awaited.into_iter().filter(|holder| wish.unheard.insert(*holder)).collect())
+        TakingVerdict::Held(awaited.into_iter().filter(|holder| wish.unheard.insert(*holder)).collect())
     }
 
     fn has_leave(&self, take: Take, holder: SessionId) -> bool {
@@ -120,7 +120,7 @@ impl Takings {
         }
     }
 
-    /// The taker goes ahead, because the file was [`Verdict::Free`] or it has a lease on it.
+    /// The taker goes ahead, because the file was [`TakingVerdict::Free`] or it has a lease on it.
     pub(crate) fn take(&mut self, Take { taker, place, effect }: Take) {
         let heard = self.wishes.remove(&(place, taker)).map(|wish| wish.heard).unwrap_or_default();
         let act = match effect {

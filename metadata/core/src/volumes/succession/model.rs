@@ -12,7 +12,7 @@
 use super::{Change, ClaimedInode, Facts, Involvement, decide};
 use crate::command::Act;
 use crate::volumes::leases::Place;
-use crate::volumes::leases::takings::{Effect, Take, Takings, Verdict};
+use crate::volumes::leases::takings::{Effect, Take, TakingVerdict, Takings};
 use crate::volumes::sharers::Sharers;
 use holdfast_checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use holdfast_types::{InodeId, Instant, SessionId, VolumeId};
@@ -180,7 +180,7 @@ impl Pause {
         let take = Take { taker: NEW, place: FILE, effect };
         let involvements = state.is_attached() && state.role != Role::Follower && self.has(Rule::AskHolders);
         let holders = if involvements { &[OLD][..] } else { &[] };
-        if state.takings.ask(take, holders, Instant(0), 0) != Verdict::Free || state.lease == Some(OLD) {
+        if state.takings.ask(take, holders, Instant(0), 0) != TakingVerdict::Free || state.lease == Some(OLD) {
             return;
         }
         state.takings.take(take);

@@ -79,9 +79,9 @@ fn verdict_if(may_be_outdated: bool, in_sync: &[u64], former: &[u64], disks: [Di
     })
     .verdict()
     {
-        Verdict::Undecided => "undecided".into(),
-        Verdict::Restart { step, is_final } => format!("{} {}", if is_final { "now" } else { "soon" }, from(step)),
-        Verdict::Blocked { step, why } => format!("{:?} {}", why.risk, from(step)),
+        GroupRemedy::Undecided => "undecided".into(),
+        GroupRemedy::Restart { step, is_final } => format!("{} {}", if is_final { "now" } else { "soon" }, from(step)),
+        GroupRemedy::Blocked { step, why } => format!("{:?} {}", why.risk, from(step)),
     }
 }
 
