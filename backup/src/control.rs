@@ -31,7 +31,6 @@ pub enum Phase {
 /// How far a phase is. It starts again from 0 if it must be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// The phase.
     pub phase: Phase,
     /// Bytes done.
     pub done: u64,

@@ -51,7 +51,6 @@ const ATIMES_PER_LEAF: u64 = 64;
 /// A finished backup.
 #[derive(Clone, Debug)]
 pub struct Created {
-    /// The backup.
     pub backup: Backup,
     /// The bytes that were read from the snapshot. The others were known to be unchanged.
     pub bytes_read: u64,

@@ -32,7 +32,6 @@ pub enum Error {
     /// The URL does not lead to [`crate::Options::expected`].
     #[error("{url} held the repository {expected}, and now holds {}", found.as_deref().unwrap_or("none"))]
     OtherRepository {
-        /// The URL.
         url: String,
         /// The id of the repository that was there last.
         expected: String,

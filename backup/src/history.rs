@@ -12,13 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// What one side of a break has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Side {
-    /// Its backup.
     pub backup: BackupId,
     /// When that was taken.
     pub taken: Timestamp,
     /// The bytes of its files.
     pub bytes: u64,
-    /// Its inodes.
     pub inodes: u64,
 }
 
@@ -37,7 +35,6 @@ pub struct HeldBackup {
     pub cause: Option<Cause>,
     /// What stays.
     pub kept: Side,
-    /// The newest backup.
     pub newest: Side,
 }
 

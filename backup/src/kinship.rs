@@ -71,7 +71,6 @@ pub enum Relation {
 /// The last backup of another volume, which may have work that the last one of a given volume lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Newer {
-    /// The backup.
     pub backup: Backup,
     /// What its volume is to the given one.
     pub relation: Relation,

@@ -45,7 +45,6 @@ pub struct NewBackup {
 /// A restore to make.
 #[derive(Clone, Debug)]
 pub struct Restore {
-    /// The backup.
     pub backup: BackupId,
     /// The new volume's name. By default that of the volume that was backed up.
     pub volume: Option<String>,

@@ -24,7 +24,6 @@ const WINDOWS: usize = 4;
 /// A finished restore.
 #[derive(Clone, Debug)]
 pub struct Restored {
-    /// The backup.
     pub backup: Backup,
     /// The bytes that were restored, in whole blocks.
     pub bytes: u64,

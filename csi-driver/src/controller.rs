@@ -39,7 +39,6 @@ pub(crate) const GENERATION: &str = "generation";
 #[derive(Clone)]
 pub(crate) struct ControllerService<C> {
     pub(crate) volumes: Volumes<C>,
-    /// The cluster's id.
     pub(crate) cluster: String,
     pub(crate) metrics: Metrics,
 }

@@ -88,7 +88,6 @@ impl<V: Volumes> Plugin<V> {
         }
     }
 
-    /// The plugin's metrics.
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
     }

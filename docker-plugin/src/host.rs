@@ -28,7 +28,6 @@ struct HostFile {
     number: String,
     /// The boot id for which `node` is valid.
     boot: String,
-    /// The node id.
     node: String,
 }
 

@@ -16,7 +16,6 @@ use std::path::PathBuf;
 /// A volume's settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volume {
-    /// The volume's name.
     pub name: String,
     /// The size limit in bytes; `None` means limited only by the pool.
     pub size_bytes: Option<u64>,

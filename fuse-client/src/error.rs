@@ -38,7 +38,6 @@ pub enum Error {
     /// The directory of `disk_cache=` is the wrong place.
     #[error("mount option disk_cache: {directory:?} is refused: {reason}")]
     DiskCache {
-        /// The directory.
         directory: std::path::PathBuf,
         /// The cause and the remedy.
         reason: String,

@@ -51,7 +51,6 @@ const KILL_PAUSE: Duration = Duration::from_millis(50);
 pub struct Ended<'a> {
     /// Volume.
     pub volume: &'a str,
-    /// The session that ended.
     pub session: u64,
     /// Where it was mounted.
     pub mount_point: &'a Path,

@@ -143,7 +143,6 @@ impl Mounted {
         })
     }
 
-    /// The mount.
     pub fn mount(&self) -> &Mount {
         &self.mount
     }

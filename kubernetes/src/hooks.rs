@@ -37,7 +37,6 @@ impl Kubernetes {
         Ok(Self { client: api::connect().await? })
     }
 
-    /// The namespace.
     pub fn namespace(&self) -> &str {
         self.client.default_namespace()
     }

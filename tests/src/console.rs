@@ -18,7 +18,6 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// A console and a browser. The methods that return nothing panic if they fail.
 #[derive(Debug)]
 pub struct Console {
-    /// The browser.
     pub browser: Browser,
     /// The console.
     pub process: Process,

@@ -65,7 +65,6 @@ impl EvenFiles {
         Ok(Self { folder, groups, files, blocks: chunk_bytes / BLOCK, begun, written })
     }
 
-    /// Bytes of one group.
     pub fn group_bytes(&self) -> u64 {
         self.files * self.blocks * BLOCK
     }

@@ -58,7 +58,6 @@ impl Site {
         Ok(Self { folder, enter, processes: BTreeMap::new(), janitor })
     }
 
-    /// The site's folder.
     pub fn folder(&self) -> &Path {
         &self.folder
     }

@@ -51,7 +51,6 @@ impl Counts {
 pub struct Row {
     /// Its suite.
     pub suite: &'static str,
-    /// Its name.
     pub name: String,
     /// Its duration.
     pub seconds: f64,

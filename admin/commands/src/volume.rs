@@ -33,9 +33,7 @@ use std::process::ExitCode;
 /// A volume in JSON, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 pub struct VolumeReport {
-    /// The volume's id.
     pub id: u64,
-    /// Its name.
     pub name: String,
     /// `None`: no limit.
     pub bytes_limit: Option<u64>,

@@ -37,7 +37,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct Chunks {
     /// The connection to its cluster.
     pub cluster: Cluster,
-    /// Its id.
     pub group: GroupId,
     /// The number of groups that the pool was formed with.
     pub groups: u32,

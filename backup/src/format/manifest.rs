@@ -20,7 +20,6 @@ pub const PAST_LABEL: &str = "holdfast.io/past-branch";
 /// What tells a volume from all others. Its name does not: that may be reused, changed, or taken in another cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VolumeKey {
-    /// Its cluster.
     pub cluster: ClusterId,
     /// Its id there.
     pub id: VolumeId,
@@ -36,13 +35,11 @@ impl fmt::Display for VolumeKey {
 /// The snapshot that a backup holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// Its cluster.
     pub cluster: ClusterId,
     /// Its volume's name.
     pub volume: String,
     /// Its volume's id before any move.
     pub source: VolumeId,
-    /// Its family.
     pub family: VolumeId,
     /// Its id before any move.
     pub snapshot: VolumeId,
@@ -70,7 +67,6 @@ impl Origin {
         Position { branch: BranchKey::new(self.cluster, self.source, branch), moment }
     }
 
-    /// Its volume.
     pub fn key(&self) -> VolumeKey {
         VolumeKey { cluster: self.cluster, id: self.source }
     }
@@ -79,7 +75,6 @@ impl Origin {
 /// A backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
-    /// Its id.
     pub id: BackupId,
     /// Greater than that of each backup that was listed when this one began. No clock affects it.
     pub sequence: u64,

@@ -48,7 +48,6 @@ pub struct Settings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
-    /// Its directory.
     pub directory: String,
     /// Its limit.
     pub size_bytes: u64,

@@ -9,11 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct Counts {
     /// Reads from storage that the cache has answered.
     pub hits: u64,
-    /// Their bytes.
     pub hit_bytes: u64,
     /// Reads whose bytes came from another host.
     pub misses: u64,
-    /// Their bytes.
     pub miss_bytes: u64,
     /// Bytes that were added to the cache.
     pub written_bytes: u64,

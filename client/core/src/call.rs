@@ -71,7 +71,6 @@ impl OpenMode {
 /// A handle that stays open across workers or sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reopened {
-    /// The handle.
     pub handle: HandleId,
     /// Its file.
     pub inode: InodeId,
@@ -122,17 +121,12 @@ pub enum Call {
     Lookup {
         /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: FileName,
     },
     /// Attributes, with the size and times of writes that are still buffered. Reply: `Attributes`.
-    GetAttributes {
-        /// Of which inode.
-        inode: InodeId,
-    },
+    GetAttributes { inode: InodeId },
     /// Changes attributes; `size` truncates or extends. Reply: `Attributes`.
     SetAttributes {
-        /// Of which inode.
         inode: InodeId,
         /// What to change.
         set: SetAttributes,
@@ -141,7 +135,6 @@ pub enum Call {
     Create {
         /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: FileName,
         /// What.
         node: NewNode,
@@ -175,7 +168,6 @@ pub enum Call {
     },
     /// One more name. Reply: `Attributes` of the inode.
     Link {
-        /// Which inode.
         inode: InodeId,
         /// Directory of the new name.
         parent: InodeId,
@@ -186,14 +178,12 @@ pub enum Call {
     Unlink {
         /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: FileName,
     },
     /// Removes an empty directory. Reply: `Done`.
     RemoveDirectory {
         /// Directory it is in.
         parent: InodeId,
-        /// Its name.
         name: FileName,
         /// The directory that the caller has found there. The call fails with `Moved` if that one now has another
         /// name. `RenameMode::ReplaceFound` does the same for a rename.
@@ -277,13 +267,9 @@ pub enum Call {
         handle: HandleId,
     },
     /// `close(2)` of one descriptor: reports, once, an error that was found since. Does not flush. Reply: `Done`.
-    Flush {
-        /// The handle.
-        handle: HandleId,
-    },
+    Flush { handle: HandleId },
     /// Reads. Reply: `Data`, shorter than asked only at the end of the file.
     Read {
-        /// The handle.
         handle: HandleId,
         /// First byte.
         offset: u64,
@@ -293,19 +279,14 @@ pub enum Call {
         is_direct: bool,
     },
     /// Sets the access time for a read that the kernel cache has answered. Reply: `Done`, at once.
-    MarkRead {
-        /// The handle.
-        handle: HandleId,
-    },
+    MarkRead { handle: HandleId },
     /// Writes all the bytes, at `offset` or (`OpenMode::append`) at the end. Large buffers are kept, not copied. Under
     /// a lease it is answered from the buffer, unless that is full or the handle is durable. Otherwise the bytes are
     /// durable and the size is committed first. Reply: `Written`.
     Write {
-        /// The handle.
         handle: HandleId,
         /// First byte; ignored with `append`.
         offset: u64,
-        /// The bytes.
         data: Bytes,
         /// The writer lacks the privilege to keep set-id bits.
         clear_set_ids: bool,
@@ -325,7 +306,6 @@ pub enum Call {
     /// Makes all earlier writes to the file durable, with its size and, unless `data_only`, its times. All earlier
     /// namespace changes of the mount become durable too. Reply: `Done`.
     Fsync {
-        /// The inode.
         inode: InodeId,
         /// The open file that asks, if any. It is told of a lost write even if another handle was told first.
         handle: Option<HandleId>,
@@ -336,7 +316,6 @@ pub enum Call {
     SyncAll,
     /// Makes a range read as zeros. Reply: `Done`.
     Zero {
-        /// The handle.
         handle: HandleId,
         /// First byte.
         offset: u64,
@@ -348,7 +327,6 @@ pub enum Call {
     /// Preallocates a range, so that neither the volume's limit nor a full pool refuses writes to it. The size
     /// and the content stay. Reply: `Done`.
     Allocate {
-        /// The handle.
         handle: HandleId,
         /// First byte.
         offset: u64,
@@ -372,7 +350,6 @@ pub enum Call {
     /// Finds the first byte of data, or the first hole, at or after a position. A hole consists of whole blocks that
     /// were never written or were zeroed. Reply: `Position`.
     Seek {
-        /// The handle.
         handle: HandleId,
         /// Where to begin.
         offset: u64,
@@ -392,37 +369,29 @@ pub enum Call {
     },
     /// Value of an extended attribute. Reply: `Bytes`.
     GetXattr {
-        /// Of which inode.
         inode: InodeId,
         /// Which.
         name: Bytes,
     },
     /// Names of extended attributes. Reply: `Names`.
-    ListXattrs {
-        /// Of which inode.
-        inode: InodeId,
-    },
+    ListXattrs { inode: InodeId },
     /// Sets an extended attribute. Reply: `Done`.
     SetXattr {
-        /// Of which inode.
         inode: InodeId,
         /// Which.
         name: Bytes,
-        /// Value.
         value: Bytes,
         /// Whether it must, or must not, exist.
         mode: XattrMode,
     },
     /// Removes an extended attribute. Reply: `Done`.
     RemoveXattr {
-        /// Of which inode.
         inode: InodeId,
         /// Which.
         name: Bytes,
     },
     /// Sets an access control list, or removes it. Reply: `Done`.
     SetAcl {
-        /// Of which inode.
         inode: InodeId,
         /// A directory's default list, not the access list.
         default: bool,
@@ -435,7 +404,6 @@ pub enum Call {
     SetLock {
         /// On which file.
         inode: InodeId,
-        /// Which lock.
         lock: Lock,
         /// Do not answer before it is granted. (Error: `Deadlock`, if that could never be.)
         wait: bool,
@@ -444,7 +412,6 @@ pub enum Call {
     TestLock {
         /// On which file.
         inode: InodeId,
-        /// Which lock.
         lock: Lock,
     },
     /// Totals, for `statfs(2)`. Reply: `Usage`.
@@ -539,30 +506,23 @@ pub enum Reply {
     Done,
     /// The session is attached.
     Mounted {
-        /// The volume.
         volume: VolumeRecord,
-        /// The session.
         session: SessionId,
-        /// The root.
         root: Attributes,
     },
-    /// Attributes.
     Attributes(Attributes),
     /// A name was removed or moved. If that purged an inode, these are its last attributes: the kernel may still use it
     /// as a working directory or an open pipe.
     Removed(Option<Box<Attributes>>),
     /// Created, or found by a call that is not exclusive.
     Created {
-        /// Its attributes.
         attributes: Attributes,
         /// False: it was there before.
         new: bool,
         /// Handle, if opening was asked for and it is a file.
         handle: Option<HandleId>,
     },
-    /// Opened.
     Opened {
-        /// The handle.
         handle: HandleId,
         /// Attributes at that time.
         attributes: Attributes,
@@ -591,7 +551,6 @@ pub enum Reply {
     },
     /// A target or a value.
     Bytes(Bytes),
-    /// Names.
     Names(Vec<Bytes>),
     /// Totals.
     Usage(VolumeUsage),

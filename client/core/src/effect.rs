@@ -41,15 +41,11 @@ pub enum Input {
     /// After [`crate::ClientCore::successor`]: every call that was in flight has been repeated.
     AllCalled,
     /// The caller gives up. The call fails with `Interrupted` unless it is completed. Its numbered requests go on.
-    Cancel {
-        /// Which call.
-        id: CallId,
-    },
+    Cancel { id: CallId },
     /// Answer to `SendMetadata`, or why there is none.
     MetadataAnswer {
         /// Which message.
         ticket: Ticket,
-        /// The answer.
         result: Result<Answer, Failure>,
     },
     /// Answer to `SendChunk`, or why there is none.
@@ -241,14 +237,10 @@ pub enum Notice {
     Grown {
         /// To be repeated in `Raised`.
         event: u64,
-        /// The files.
         files: Vec<GrownFile>,
     },
     /// Another host wants the token of a directory ([`crate::directory_locks`]). This repeats while it does.
-    TokenWanted {
-        /// The directory.
-        directory: InodeId,
-    },
+    TokenWanted { directory: InodeId },
     /// The answer to `Input::AwaitChanges`, or why it has to wait.
     Changes(Heard),
     /// The session is over, for ever. All calls fail from now on.

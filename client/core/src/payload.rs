@@ -66,7 +66,6 @@ pub struct CacheUse {
 /// it has written in entries of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offshoot {
-    /// Its id.
     pub volume: VolumeId,
     /// The layer that it started from.
     pub origin: SnapshotNumber,

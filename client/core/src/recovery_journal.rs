@@ -19,7 +19,6 @@ use strum::EnumCount;
 /// The type of a record. The order is part of the format: new kinds come last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, EnumCount)]
 pub enum Kind {
-    /// The session.
     Session,
     /// The session is over, and why.
     Over,

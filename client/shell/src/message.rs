@@ -25,7 +25,6 @@ pub(crate) enum Purpose {
     Namespace,
     /// Reads from a group.
     Read(GroupId),
-    /// Changes a group.
     Change(GroupId),
 }
 

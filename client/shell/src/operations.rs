@@ -12,7 +12,6 @@ use holdfast_wire::namespace::{
 /// An open file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Opened {
-    /// The handle.
     pub handle: HandleId,
     /// Attributes when it was opened.
     pub attributes: Attributes,

@@ -62,7 +62,6 @@ pub(crate) struct ChunkSend {
 /// A server of the cluster.
 #[derive(Clone, Debug)]
 pub enum Member {
-    /// A metadata server.
     Metadata(ServerId),
     /// A storage node, and its `HOST:PORT`.
     Storage(NodeId, String),

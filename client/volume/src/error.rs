@@ -7,28 +7,20 @@ use std::path::PathBuf;
 pub enum VolumeError {
     /// There is no such volume.
     #[error("there is no volume {name:?}")]
-    NoVolume {
-        /// Its name.
-        name: String,
-    },
+    NoVolume { name: String },
     /// Another orchestrator manages the volume.
     #[error("volume {name:?} is managed by {driver}, and can be used only through that orchestrator")]
     Foreign {
-        /// Its name.
         name: String,
         /// That orchestrator.
         driver: String,
     },
     /// An administrator created the volume, so an orchestrator may not delete it.
     #[error("volume {name:?} was created by an administrator; delete it with `holdfast volume delete`")]
-    Administrators {
-        /// Its name.
-        name: String,
-    },
+    Administrators { name: String },
     /// A volume of that name exists with other properties.
     #[error("volume {name:?} exists, and {difference}")]
     Different {
-        /// Its name.
         name: String,
         /// How it differs.
         difference: String,
@@ -42,7 +34,6 @@ pub enum VolumeError {
     /// A snapshot of that name exists for another request.
     #[error("snapshot {name:?} exists, and {difference}; choose another name")]
     SnapshotExists {
-        /// Its name.
         name: String,
         /// How it differs.
         difference: String,
@@ -58,7 +49,6 @@ pub enum VolumeError {
     /// The snapshot was not taken. Another attempt may succeed.
     #[error("cannot take a snapshot of volume {name:?}: {reason}")]
     NotTaken {
-        /// The volume's name.
         name: String,
         /// Names the mount that held it up, if one did.
         reason: String,
@@ -78,7 +68,6 @@ pub enum VolumeError {
     /// The volume is in use.
     #[error("volume {name:?} is in use: {by}")]
     InUse {
-        /// Its name.
         name: String,
         /// What uses it, and the remedy.
         by: String,
@@ -86,9 +75,7 @@ pub enum VolumeError {
     /// The volume has a conflicting attachment to another node.
     #[error("volume {name:?} is attached to node {node:?} ({access}); detach it there first")]
     AttachedElsewhere {
-        /// Its name.
         name: String,
-        /// The node.
         node: String,
         /// That attachment's access mode.
         access: String,
@@ -96,9 +83,7 @@ pub enum VolumeError {
     /// The volume is attached to this node with other settings.
     #[error("volume {name:?} is attached to node {node:?} already, but {difference}; detach it first")]
     AttachedOtherwise {
-        /// Its name.
         name: String,
-        /// The node.
         node: String,
         /// How they differ.
         difference: String,
@@ -106,19 +91,14 @@ pub enum VolumeError {
     /// The volume is not attached to this node, or no longer.
     #[error("volume {name:?} is not attached to node {node:?}{more}")]
     NotAttached {
-        /// Its name.
         name: String,
-        /// The node.
         node: String,
         /// Further details, appended to the message.
         more: String,
     },
     /// A node plugin may not see the volume.
     #[error("volume {name:?} is not attached to the node of this plugin's credential")]
-    Unpublished {
-        /// Its name.
-        name: String,
-    },
+    Unpublished { name: String },
     /// The plugin's credential does not allow the operation.
     #[error("{reason}")]
     Denied {
@@ -127,14 +107,10 @@ pub enum VolumeError {
     },
     /// There is no such node.
     #[error("there is no node {node:?}: no node plugin has registered with that id")]
-    NoNode {
-        /// The node's id.
-        node: String,
-    },
+    NoNode { node: String },
     /// The volume has the maximum number of attachments.
     #[error("volume {name:?} is attached to {nodes} nodes, which is the maximum")]
     TooMany {
-        /// Its name.
         name: String,
         /// The number of attachments.
         nodes: usize,
@@ -156,7 +132,6 @@ pub enum VolumeError {
     /// The volume is not mounted at that path.
     #[error("volume {name:?} is not mounted on {point}")]
     NotMounted {
-        /// Its name.
         name: String,
         /// The mount point.
         point: PathBuf,

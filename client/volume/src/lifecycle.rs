@@ -76,7 +76,6 @@ impl<C: Cluster> Volumes<C> {
         self.driver
     }
 
-    /// The cluster.
     pub fn cluster(&self) -> &C {
         &self.cluster
     }

@@ -69,9 +69,7 @@ pub struct MountHow {
 /// A mount's used and free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PathUsage {
-    /// In bytes.
     pub bytes: Amounts,
-    /// In inodes.
     pub inodes: Amounts,
 }
 

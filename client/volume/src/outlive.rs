@@ -48,12 +48,10 @@ pub const DISK_CACHE_SIZE_VARIABLE: &str = "HOLDFAST_DISK_CACHE_SIZE";
 /// Which part of a plugin may end without ending its mounts. Each level includes the earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Outlive {
-    /// Its process.
     #[default]
     Process,
     /// Its cgroup: the unit of a service manager.
     Cgroup,
-    /// Its container.
     Container,
 }
 

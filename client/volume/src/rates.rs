@@ -12,7 +12,6 @@ pub const RATE_OPTIONS: [&str; 5] = ["write-rate", "read-rate", "request-rate", 
 pub struct RateChange {
     /// In the order of [`Resource::ALL`]. The inner `None` removes the limit.
     pub limits: [Option<Option<u64>>; 4],
-    /// The burst.
     pub burst: Option<Duration>,
 }
 

@@ -48,7 +48,6 @@ pub struct Authority {
 /// A certificate chain and its key, as PEM text.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Issued {
-    /// The certificate.
     pub certificate: String,
     /// Its private key.
     pub key: String,
@@ -184,7 +183,6 @@ impl Authority {
         self.keys.clone()
     }
 
-    /// The id of its key.
     pub fn key_id(&self) -> KeyId {
         id_of(self.issuer.key())
     }
@@ -334,7 +332,6 @@ impl Issued {
         keyring::check(&self.certificate, authority).is_ok()
     }
 
-    /// The id of its key.
     pub fn key_id(&self) -> Option<KeyId> {
         retired::key_in(&keyring::certificates("certificate", &self.certificate).ok()?[0])
     }

@@ -61,7 +61,6 @@ impl Stage {
 pub struct Delay {
     /// The server that caused it, which may be a peer of the one that reports it.
     pub server: PeerIdentity,
-    /// The stage.
     pub stage: Stage,
     /// The stage's duration.
     pub took: Duration,

@@ -93,12 +93,7 @@ pub enum ConnectError {
     },
     /// A process of another cluster.
     #[error("it belongs to cluster {theirs}, we belong to {ours}")]
-    Cluster {
-        /// Its cluster.
-        theirs: ClusterId,
-        /// Our cluster.
-        ours: ClusterId,
-    },
+    Cluster { theirs: ClusterId, ours: ClusterId },
     /// The peer's first frame is not a hello, or contradicts its certificate.
     #[error("invalid hello: {0}")]
     Hello(&'static str),

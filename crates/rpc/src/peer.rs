@@ -43,7 +43,6 @@ impl Drop for Transfer {
 pub struct Request {
     /// The message type.
     pub kind: u16,
-    /// The message.
     pub message: Bytes,
     /// The payload, never copied before it reaches the socket (or TLS).
     pub payload: Bytes,

@@ -68,7 +68,6 @@ impl Address {
         self.ip().is_none().then_some(self.as_str())
     }
 
-    /// The port.
     pub fn port(&self) -> u16 {
         self.port
     }

@@ -26,9 +26,7 @@ const BATCH_FRAMES: usize = 256;
 /// An answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// The message.
     pub message: Bytes,
-    /// The payload.
     pub payload: Bytes,
     /// Where the request spent most of its time, if the server reports it.
     pub delay: Option<Delay>,

@@ -82,7 +82,6 @@ impl SetId {
 /// The first groups of a set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct GroupRange {
-    /// The set.
     pub set: SetId,
     /// The number of groups, a power of two.
     pub groups: u32,

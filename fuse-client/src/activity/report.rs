@@ -84,8 +84,6 @@ pub struct FileReport {
     pub path: Option<String>,
     /// Opens, reads, writes, syncs and locks.
     pub requests: u64,
-    /// Bytes read.
     pub read_bytes: u64,
-    /// Bytes written.
     pub written_bytes: u64,
 }

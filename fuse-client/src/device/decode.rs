@@ -19,7 +19,6 @@ use holdfast_wire::namespace::SetTime;
 pub struct Malformed {
     /// The request id, or 0 if it could not be read.
     pub unique: u64,
-    /// The opcode.
     pub opcode: u32,
     /// The request's length in bytes.
     pub length: usize,
@@ -28,7 +27,6 @@ pub struct Malformed {
 /// The fixed header of every request.
 #[derive(Clone, Copy, Debug)]
 pub struct Header {
-    /// The opcode.
     pub opcode: u32,
     /// The request id.
     pub unique: u64,

@@ -261,7 +261,6 @@ pub struct OpenHints {
 pub struct Listed<'a> {
     /// The name, which may be `.` or `..`.
     pub name: &'a [u8],
-    /// The inode.
     pub inode: InodeId,
     /// The file type.
     pub kind: FileKind,

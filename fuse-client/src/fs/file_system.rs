@@ -70,7 +70,6 @@ impl<V: Volume> FileSystem<V> {
         Server::new(common, locks, directory_locks, appends, hand_overs, write_back, self.snapshots.get().cloned())
     }
 
-    /// The volume.
     pub fn volume(&self) -> &V {
         &self.volume
     }

@@ -9,7 +9,6 @@ pub enum MountError {
     /// The mount point is unusable.
     #[error("cannot mount on {point}: {source}")]
     Point {
-        /// The mount point.
         point: PathBuf,
         /// The cause.
         source: std::io::Error,
@@ -17,7 +16,6 @@ pub enum MountError {
     /// A live volume is already mounted there.
     #[error("{point} is mounted already ({kind})")]
     Busy {
-        /// The mount point.
         point: PathBuf,
         /// The type of the existing mount.
         kind: String,
@@ -31,7 +29,6 @@ pub enum MountError {
     /// The kernel refused the call.
     #[error("mount of {point} failed: {errno}")]
     Refused {
-        /// The mount point.
         point: PathBuf,
         /// The kernel's error.
         errno: Errno,
@@ -44,8 +41,5 @@ pub enum MountError {
     NoHelper(#[source] std::io::Error),
     /// The mount is in use.
     #[error("{point} is in use")]
-    InUse {
-        /// The mount point.
-        point: PathBuf,
-    },
+    InUse { point: PathBuf },
 }

@@ -41,9 +41,7 @@ pub const fn ticks(duration: Duration) -> u64 {
 /// A server's configuration. The cluster-wide settings are identical on all servers.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This server.
     pub id: ServerId,
-    /// The cluster.
     pub cluster: ClusterId,
     /// The shard of volumes that this server holds beside shard 0.
     pub shard: ShardId,
@@ -229,7 +227,6 @@ pub struct LogPosition {
 /// An entry as it is kept in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// The entry's position.
     pub at: LogPosition,
     /// Raft's entry type: 0 is a command or an empty entry, and other values are membership changes.
     pub kind: u8,
@@ -259,7 +256,6 @@ pub struct RecoveredShard {
     pub base: LogPosition,
     /// Every entry after `base`, consecutive.
     pub entries: Vec<LogEntry>,
-    /// The table.
     pub table: Arc<dyn Table>,
 }
 
@@ -267,7 +263,6 @@ pub struct RecoveredShard {
 pub struct Recovered {
     /// Shard 0.
     pub cluster: RecoveredShard,
-    /// The shard of volumes.
     pub volumes: RecoveredShard,
     /// What the last [`Effect::PersistHistory`] or the last clean stop wrote.
     pub history: History,
@@ -294,7 +289,6 @@ pub enum StartError {
     RolledBack {
         /// The affected shard.
         shard: ShardId,
-        /// Its last index.
         last: LogIndex,
         /// What the server is known to have applied.
         held: LogIndex,
@@ -342,7 +336,6 @@ pub enum Input {
     Peer {
         /// The sender, as identified by its certificate.
         from: ServerId,
-        /// The message.
         message: PeerMessage,
     },
     /// A peer has connected. Comes before its requests and messages.
@@ -353,10 +346,7 @@ pub enum Input {
         build: Build,
     },
     /// Another metadata server's port is closed, so its process has probably exited.
-    ServerExited {
-        /// That server.
-        server: ServerId,
-    },
+    ServerExited { server: ServerId },
     /// This server is about to stop and should transfer leadership as soon as possible.
     Leave,
     /// Free space on this server's disk crossed the threshold.
@@ -381,21 +371,18 @@ pub enum Input {
     },
     /// The records of a `Persist` effect, and of all before it, are durable.
     Persisted {
-        /// The shard.
         shard: ShardId,
         /// The effect's ticket.
         ticket: u64,
     },
     /// A log or table can no longer be written. The shard halts.
     PersistFailed {
-        /// The shard.
         shard: ShardId,
         /// Why.
         fault: DiskFault,
     },
     /// A `PersistTables` effect is done.
     TablesPersisted {
-        /// The shard.
         shard: ShardId,
         /// As in the effect.
         applied: LogIndex,
@@ -415,12 +402,7 @@ pub enum Input {
         report: holdfast_wire::reach::PathReport,
     },
     /// A storage node that cannot start has reported on its disks.
-    Disks {
-        /// The node.
-        from: NodeId,
-        /// The report.
-        reports: holdfast_wire::health::DiskReports,
-    },
+    Disks { from: NodeId, reports: holdfast_wire::health::DiskReports },
     /// The shell has made an administrative change, which is to become an event.
     Audited {
         /// Who asked for it.
@@ -445,7 +427,6 @@ pub enum Input {
     ChunkDone {
         /// The effect's job id.
         job: u64,
-        /// The answer.
         result: Result<ChunkAnswer, ChunkFailure>,
     },
 }
@@ -484,7 +465,6 @@ pub enum Audit {
 pub enum Effect {
     /// Append to the shard's log, then send [`Input::Persisted`].
     Persist {
-        /// The shard.
         shard: ShardId,
         /// A per-shard counter of `Persist` effects.
         ticket: u64,
@@ -497,21 +477,18 @@ pub enum Effect {
     Send {
         /// The recipient.
         to: ServerId,
-        /// The message.
         message: PeerMessage,
     },
     /// Answer a request.
     Answer {
         /// The id from [`Input::Request`].
         request: u64,
-        /// The answer.
         answer: Answer,
         /// What the request has waited for.
         waits: Waits,
     },
     /// Call `persist` on the shard's table in a worker, then send [`Input::TablesPersisted`].
     PersistTables {
-        /// The shard.
         shard: ShardId,
         /// Applied index that is covered.
         applied: LogIndex,
@@ -521,7 +498,6 @@ pub enum Effect {
     /// Discard the entries up to `base`. At the next start, the shell must report the position just before the
     /// remaining entries as `base`. The cut may become durable later, but only together with `base`.
     CutLog {
-        /// The shard.
         shard: ShardId,
         /// The last entry to discard.
         base: LogPosition,
@@ -537,7 +513,6 @@ pub enum Effect {
         member: MemberId,
         /// `HOST:PORT` of that node.
         address: String,
-        /// The request.
         request: ChunkRequest,
     },
     /// Log the event and count it in the metrics.
@@ -561,7 +536,6 @@ pub enum Effect {
     },
     /// A shard has permanently stopped applying, because of a bug or a failed disk. It no longer votes or serves.
     Halt {
-        /// The shard.
         shard: ShardId,
         /// The entry that could not be applied.
         index: LogIndex,
@@ -613,7 +587,6 @@ pub struct Counters {
     pub read_rounds: u64,
     /// Snapshots sent completely.
     pub snapshots_sent: u64,
-    /// Snapshots installed.
     pub snapshots_installed: u64,
     /// Times a suffix of this server's log was replaced by a leader's entries.
     pub suffixes_cut: u64,
@@ -645,7 +618,6 @@ pub struct Counters {
     pub leases_lapsed: u64,
     /// Opens for writing that resulted in a delegation.
     pub delegations: u64,
-    /// Delegations recalled.
     pub delegations_recalled: u64,
     /// Mutations aborted after the maximum wait for other sessions. The client must send them again.
     pub aborts: u64,

@@ -282,7 +282,6 @@ impl MetadataCore {
         self.deliver_locally();
     }
 
-    /// This server.
     pub fn id(&self) -> ServerId {
         self.config.id
     }

@@ -72,12 +72,10 @@ pub enum VolumesEntry {
         sequence: Sequence,
         /// The session has received every reply below this sequence.
         answered_below: Sequence,
-        /// The mutation.
         mutation: Mutation,
     },
     /// Attaches a session. If it has to wait, the command is proposed again.
     Attach {
-        /// The session.
         session: SessionId,
         /// Whether the session is read-only.
         read_only: bool,
@@ -123,7 +121,6 @@ pub enum VolumesEntry {
     },
     /// Ends sessions.
     End {
-        /// The sessions.
         sessions: Vec<SessionId>,
         /// Those that were silent while another session waited.
         displaced: Vec<SessionId>,
@@ -132,7 +129,6 @@ pub enum VolumesEntry {
     },
     /// Releases some rows of an ended session whose fence the storage nodes now enforce.
     EndStep {
-        /// The session.
         session: SessionId,
         /// The maximum number of rows.
         rows: u32,
@@ -156,12 +152,7 @@ pub enum VolumesEntry {
         answered_below: Sequence,
     },
     /// Commits a snapshot, unless `apply` refuses it. It has succeeded if the snapshot is ever listed.
-    Snapshot {
-        /// The volume.
-        volume: VolumeId,
-        /// The snapshot.
-        snapshot: VolumeId,
-    },
+    Snapshot { volume: VolumeId, snapshot: VolumeId },
     /// Stops keeping the files that an ended session had open.
     ReleaseKept(SessionId),
     /// Keeps the volume's present files after their removal.

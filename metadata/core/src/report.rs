@@ -16,7 +16,6 @@ pub enum Report {
         previous: SessionId,
         /// Its new session.
         session: SessionId,
-        /// Its client.
         client: ClientRecord,
     },
     /// A recall finished: the holders released their leases, or the leases expired.
@@ -97,11 +96,9 @@ pub struct Takeover {
     pub volume: VolumeId,
     /// The ended session.
     pub session: SessionId,
-    /// Its client.
     pub client: ClientRecord,
     /// The requesting session and its client. `None` if no session asked, or only an earlier leader knew it.
     pub by: Option<(SessionId, ClientRecord)>,
-    /// The cause.
     pub cause: Cause,
     /// A description of the cause and of the contended resource.
     pub reason: String,

@@ -49,7 +49,6 @@ pub type Row = (Bytes, Bytes);
 /// The description of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// The cluster.
     pub cluster: ClusterId,
     /// When the backup began, by the clock of the host that wrote it.
     pub created: Timestamp,

@@ -156,7 +156,6 @@ pub enum DiskError {
          id. Replace it: holdfast admin metadata replace {id}", .shard.0
     )]
     LogLost {
-        /// The shard.
         shard: ShardId,
         /// The log's directory.
         path: PathBuf,
@@ -190,7 +189,6 @@ pub enum DiskError {
     Damaged {
         /// Log or table.
         what: &'static str,
-        /// The shard.
         shard: ShardId,
         /// The directory of the log or table.
         path: PathBuf,
@@ -202,7 +200,6 @@ pub enum DiskError {
     /// A log cannot be opened or written.
     #[error("log of shard {} in {path}: {source}", .shard.0)]
     Log {
-        /// The shard.
         shard: ShardId,
         /// The affected directory.
         path: PathBuf,
@@ -212,7 +209,6 @@ pub enum DiskError {
     /// A table cannot be opened or written.
     #[error("table of shard {} in {path}: {source}", .shard.0)]
     Table {
-        /// The shard.
         shard: ShardId,
         /// The table's directory.
         path: PathBuf,
@@ -223,11 +219,9 @@ pub enum DiskError {
 
 /// One shard's log and table, open.
 pub struct Shard {
-    /// The log.
     pub log: LogStore<Medium>,
     /// The log's contents when it was opened.
     pub recovered: RecoveredLog,
-    /// The table.
     pub table: Arc<dyn Table>,
 }
 

@@ -66,7 +66,6 @@ pub fn status(core: &MetadataCore) -> ServerStatus {
 pub enum Arrival {
     /// A request from a client, node or administrator, and where its answer goes.
     Request {
-        /// The caller.
         from: Caller,
         /// The request.
         envelope: Box<Envelope>,

@@ -21,7 +21,6 @@ use std::time::Duration;
 /// Configuration of a storage core.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This node.
     pub node: NodeId,
     /// The node's disks and their current incarnations.
     pub disks: Vec<(DiskId, Incarnation)>,
@@ -42,7 +41,6 @@ pub struct Config {
 pub struct Scrubbed {
     /// The disk that holds the group.
     pub disk: DiskId,
-    /// Which group.
     pub group: GroupId,
     /// Time since the scrub.
     pub age: Duration,
@@ -186,7 +184,6 @@ pub enum Input {
         id: u64,
         /// Its sender.
         from: Caller,
-        /// The request.
         request: ChunkRequest,
         /// Bytes of a write.
         payload: Bytes,
@@ -202,29 +199,17 @@ pub enum Input {
     Peer {
         /// Who sent it.
         from: NodeId,
-        /// The message.
         message: GroupMessage,
-        /// Its payload.
         payload: Bytes,
     },
     /// A stream to the node is open. Messages sent from now on arrive in order or are lost with the connection.
-    PeerConnected {
-        /// Which node.
-        node: NodeId,
-    },
+    PeerConnected { node: NodeId },
     /// The stream to the node broke, and messages in flight are lost.
-    PeerLost {
-        /// Which node.
-        node: NodeId,
-    },
+    PeerLost { node: NodeId },
     /// The node refused a connection, so its process has exited. Reported after each refused attempt.
-    PeerRefused {
-        /// Which node.
-        node: NodeId,
-    },
+    PeerRefused { node: NodeId },
     /// A command given by [`Effect::Local`] is done.
     LocalDone {
-        /// The command's ticket.
         ticket: CommandTicket,
         /// The command's result.
         result: Result<LocalOutcome, LocalError>,
@@ -249,14 +234,12 @@ pub enum Input {
     DropKept,
     /// A disk's leeway has changed. It is [`Leeway::Ample`] until the first such input.
     Space {
-        /// Which disk.
         disk: DiskId,
         /// What it takes from now on.
         leeway: Leeway,
     },
     /// A disk's writer has measured how much it stores in one [quantum](crate::write_queue).
     Quantum {
-        /// Which disk.
         disk: DiskId,
         /// The size of a quantum.
         bytes: usize,
@@ -266,22 +249,14 @@ pub enum Input {
     /// The orders in the answer to a heartbeat, even if it has none.
     Audits(AuditOrders),
     /// From [`Effect::Relay`]: a slice has found that the disk failed.
-    DiskFailed {
-        /// Which disk.
-        disk: DiskId,
-    },
+    DiskFailed { disk: DiskId },
     /// From [`Effect::Relay`]: it is this group's turn to copy a chunk.
-    CopyDue {
-        /// Which group.
-        group: GroupId,
-    },
+    CopyDue { group: GroupId },
     /// From [`Effect::Relay`]: a slice has learned who uses a disk.
     DiskUse {
         /// The disk's node, which may be another.
         node: NodeId,
-        /// Which disk.
         disk: DiskId,
-        /// Its use.
         report: DiskUse,
     },
 }
@@ -303,7 +278,6 @@ pub enum Awaited {
 pub enum Effect {
     /// A command for a disk's store. `Apply`s of one group stay in this order.
     Local {
-        /// Which disk.
         disk: DiskId,
         /// Comes back in [`Input::LocalDone`].
         ticket: CommandTicket,
@@ -319,9 +293,7 @@ pub enum Effect {
     SendPeer {
         /// The destination.
         to: NodeId,
-        /// The message.
         message: GroupMessage,
-        /// Its payload.
         payload: Bytes,
         /// The request whose change it carries, if there is one.
         request: Option<u64>,
@@ -330,7 +302,6 @@ pub enum Effect {
     Answer {
         /// The request's id.
         id: u64,
-        /// The answer.
         answer: ChunkAnswer,
         /// Bytes of a read.
         payload: Bytes,
@@ -341,7 +312,6 @@ pub enum Effect {
     AskView {
         /// Identifies the request.
         token: u64,
-        /// The request.
         request: Request,
     },
     /// Get the map (`GetMap`, with the version of the newest slice) from a confirmed leader; it comes back as
@@ -361,21 +331,13 @@ pub enum Effect {
     Relay(Box<Input>),
     /// An assertion has failed in a replica, which serves nothing until its group's next view. Tell the operator.
     Halted {
-        /// Its group.
         group: GroupId,
-        /// Its disk.
         disk: DiskId,
         /// The assertion's message.
         reason: String,
     },
     /// A halted replica has got no new view, so the node must restart. Repeated until it does.
-    Restart {
-        /// Its group.
-        group: GroupId,
-    },
+    Restart { group: GroupId },
     /// The disk failed and must leave its views. Heartbeats report it.
-    DiskFailed {
-        /// Which disk.
-        disk: DiskId,
-    },
+    DiskFailed { disk: DiskId },
 }

@@ -31,7 +31,6 @@ pub enum Moment {
 /// Resync progress of one target node, across the groups that this node is primary of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CatchUp {
-    /// Which node.
     pub node: NodeId,
     /// The reason for this report.
     pub moment: Moment,

@@ -26,7 +26,6 @@ pub enum Cover {
 /// One version of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Version {
-    /// Its key.
     pub chunk: ChunkKey,
     /// Its length in bytes.
     pub length: u32,
@@ -99,7 +98,6 @@ pub struct ChunkSums {
 /// The state of a version's blocks, according to the index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VersionBlocks {
-    /// Its key.
     pub chunk: ChunkKey,
     /// Its length in bytes.
     pub length: u32,
@@ -136,7 +134,6 @@ pub struct Checked {
 /// A chunk as the store holds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkSummary {
-    /// Which chunk.
     pub chunk: ChunkKey,
     /// The offset just past the last written byte.
     pub length: u32,

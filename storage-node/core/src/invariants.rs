@@ -58,9 +58,7 @@ fn check_group(core: &StorageCore, id: GroupId, group: &Group) {
 /// A core's state of one group, for cluster-wide checkers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Observed {
-    /// Which group.
     pub group: GroupId,
-    /// This member.
     pub member: MemberId,
     /// The epoch that it is in.
     pub epoch: Epoch,

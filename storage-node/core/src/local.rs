@@ -61,7 +61,6 @@ use std::ops::Range;
 /// A numbered change of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalOp {
-    /// Which group.
     pub group: GroupId,
     /// Its number; the group's last number rises to it.
     pub number: OpNumber,
@@ -78,25 +77,21 @@ pub struct LocalOp {
 pub enum Change {
     /// Writes bytes at an offset, extending the chunk if needed. `sums` are verified `types::checksum::piece_sums`.
     Write {
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte within the chunk.
         offset: u32,
         /// Sums of the pieces.
         sums: Vec<u32>,
-        /// The bytes.
         bytes: Bytes,
     },
     /// Several writes that take effect together.
     Patch {
-        /// Which chunk.
         chunk: ChunkKey,
         /// At least one range. They are sorted and disjoint, and may share a block.
         runs: Vec<Run>,
     },
     /// A range reads as zeros; the chunk does not grow.
     Zero {
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte.
         offset: u32,
@@ -105,37 +100,20 @@ pub enum Change {
     },
     /// Truncates the chunk and records the cut in its contenders. Length 0 leaves an empty chunk record.
     Cut {
-        /// Which chunk.
         chunk: ChunkKey,
         /// The maximum remaining length.
         length: u32,
     },
     /// Deletes a generation's chunks at or above an index. If the index is above 0 the file still exists, so chunks
     /// with contenders are cut to length 0 instead.
-    Delete {
-        /// Volume.
-        volume: VolumeId,
-        /// Inode.
-        inode: InodeId,
-        /// Generation.
-        generation: Generation,
-        /// From which index.
-        from: ChunkIndex,
-    },
+    Delete { volume: VolumeId, inode: InodeId, generation: Generation, from: ChunkIndex },
     /// Deletes one chunk (resync).
-    DeleteChunk {
-        /// Which chunk.
-        chunk: ChunkKey,
-    },
+    DeleteChunk { chunk: ChunkKey },
     /// Deletes all chunks of a volume.
-    DeleteVolume {
-        /// Which volume.
-        volume: VolumeId,
-    },
+    DeleteVolume { volume: VolumeId },
     /// Sets a chunk's length, bytes and contenders atomically. A partial copy could record a change without its bytes,
     /// or the reverse, and a client that retries the change would get a wrong answer.
     Copy {
-        /// Which chunk.
         chunk: ChunkKey,
         /// The new length. Bytes beyond it are dropped without recording a cut in the contenders.
         length: u32,
@@ -150,7 +128,6 @@ pub enum Change {
     /// checksum for it, so only the bytes last written there can land. The chunk's length, number and checksums do not
     /// change.
     RepairBlocks {
-        /// Which chunk.
         chunk: ChunkKey,
         /// Which blocks, 4096 bytes each, in order.
         blocks: Vec<(u32, Bytes)>,
@@ -168,7 +145,6 @@ pub enum Change {
     },
     /// Adds the blocks that a range touches to the reservation. Content and length stay.
     Allocate {
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte.
         offset: u32,
@@ -177,7 +153,6 @@ pub enum Change {
     },
     /// Replaces the reservation (resync).
     Reserve {
-        /// Which chunk.
         chunk: ChunkKey,
         /// The new reservation.
         blocks: BlockSet,
@@ -200,7 +175,6 @@ pub enum Change {
     /// Like `Cut`, but succeeds if the block that it splits is damaged. That block is then lost for good, because
     /// the checksum of its remaining bytes is unknown.
     CutLost {
-        /// Which chunk.
         chunk: ChunkKey,
         /// The maximum remaining length.
         length: u32,
@@ -221,7 +195,6 @@ pub struct Run {
     pub offset: u32,
     /// Sums of the pieces.
     pub sums: Vec<u32>,
-    /// The bytes.
     pub bytes: Bytes,
 }
 
@@ -355,7 +328,6 @@ pub enum LocalCommand {
     Apply(LocalOp),
     /// Bytes `offset .. offset + length`, cut at the chunk's length; each stored block is verified. Outcome: `Data`.
     Read {
-        /// Which group.
         group: GroupId,
         /// Which chunk; an absent one reads as empty.
         chunk: ChunkKey,
@@ -366,9 +338,7 @@ pub enum LocalCommand {
     },
     /// Like `Read`, but reads no bytes if the chunk has this stamp. Outcome: `Unchanged` then, and otherwise `Stamped`.
     ReadUnless {
-        /// Which group.
         group: GroupId,
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte.
         offset: u32,
@@ -379,7 +349,6 @@ pub enum LocalCommand {
     },
     /// The first chunks in a range of keys, in key order. Outcome: `Chunks`.
     List {
-        /// Which group.
         group: GroupId,
         /// Which keys.
         range: KeyRange,
@@ -387,17 +356,10 @@ pub enum LocalCommand {
         limit: u32,
     },
     /// Length and block sums of one chunk, from the index. Outcome: `Sums`.
-    BlockSums {
-        /// Which group.
-        group: GroupId,
-        /// Which chunk.
-        chunk: ChunkKey,
-    },
+    BlockSums { group: GroupId, chunk: ChunkKey },
     /// Whether a contended change was applied to a chunk. Outcome: `Contended`.
     Contended {
-        /// Which group.
         group: GroupId,
-        /// Which chunk.
         chunk: ChunkKey,
         /// The session that sent the change.
         session: SessionId,
@@ -406,22 +368,16 @@ pub enum LocalCommand {
     },
     /// How far a session made a file durable as its sole writer, in chunks at or above an index. Outcome: `End`.
     End {
-        /// Which group.
         group: GroupId,
-        /// Volume.
         volume: VolumeId,
-        /// Inode.
         inode: InodeId,
-        /// Generation.
         generation: Generation,
-        /// From which index.
         from: ChunkIndex,
         /// The writing session.
         session: SessionId,
     },
     /// A session's last tracked change of the chunks in a range. Outcome: `LastChange`.
     LastChange {
-        /// Which group.
         group: GroupId,
         /// Which keys, of one generation of one file.
         range: KeyRange,
@@ -429,73 +385,39 @@ pub enum LocalCommand {
         session: SessionId,
     },
     /// The highest chunk of a generation at or above an index. Outcome: `Highest`.
-    Highest {
-        /// Which group.
-        group: GroupId,
-        /// Volume.
-        volume: VolumeId,
-        /// Inode.
-        inode: InodeId,
-        /// Generation.
-        generation: Generation,
-        /// From which index.
-        from: ChunkIndex,
-    },
+    Highest { group: GroupId, volume: VolumeId, inode: InodeId, generation: Generation, from: ChunkIndex },
     /// The written ranges of a generation within a range of chunks. Outcome: `Allocated`.
     Allocated {
-        /// Which group.
         group: GroupId,
-        /// Volume.
         volume: VolumeId,
-        /// Inode.
         inode: InodeId,
-        /// Generation.
         generation: Generation,
-        /// From which index.
         from: ChunkIndex,
         /// Up to and including which index.
         upto: ChunkIndex,
     },
     /// Verifies every written block of a chunk, bypassing the page cache where possible. It has lower priority than
     /// client reads. Outcome: `Checked`.
-    Check {
-        /// Which group.
-        group: GroupId,
-        /// Which chunk.
-        chunk: ChunkKey,
-    },
+    Check { group: GroupId, chunk: ChunkKey },
     /// Whole blocks, for a member whose own are damaged. Outcome: `Blocks`.
-    Blocks {
-        /// Which group.
-        group: GroupId,
-        /// Which chunk.
-        chunk: ChunkKey,
-        /// Which blocks.
-        blocks: Vec<u32>,
-    },
+    Blocks { group: GroupId, chunk: ChunkKey, blocks: Vec<u32> },
     /// The keys changed above a number, from the unsettled list. Submitted only while the group has no `Apply` in
     /// flight. Outcome: `Changes`.
     ChangesAbove {
-        /// Which group.
         group: GroupId,
         /// Changes at or below this number are not needed, but may be included.
         number: OpNumber,
     },
     /// The chunks in which damaged blocks have been found. Outcome: `DamagedChunks`.
-    DamagedChunks {
-        /// Which group.
-        group: GroupId,
-    },
+    DamagedChunks { group: GroupId },
     /// The blocks of all versions of a chunk. Outcome: `VersionBlocks`.
     VersionBlocks {
-        /// Which group.
         group: GroupId,
         /// Which chunk, in any layer.
         chunk: ChunkKey,
     },
     /// The same for the first chunk that has given-up blocks, if any has. Outcome: `VersionBlocks`.
     FirstGivenUp {
-        /// Which group.
         group: GroupId,
         /// The first key to consider.
         from: ChunkKey,
@@ -510,7 +432,6 @@ pub enum LocalCommand {
     },
     /// All versions of the first chunks in a range, empty ones too. Outcome: `Versions`.
     Versions {
-        /// Which group.
         group: GroupId,
         /// Which keys.
         range: KeyRange,
@@ -520,17 +441,9 @@ pub enum LocalCommand {
         measures: bool,
     },
     /// What space some blocks have, in the version that is read. Outcome: `Cover`.
-    Cover {
-        /// Which group.
-        group: GroupId,
-        /// Which chunk.
-        chunk: ChunkKey,
-        /// Which blocks.
-        blocks: Range<u32>,
-    },
+    Cover { group: GroupId, chunk: ChunkKey, blocks: Range<u32> },
     /// What a version consists of, for copying it. Outcome: `Composition`.
     Composition {
-        /// Which group.
         group: GroupId,
         /// Which version.
         chunk: ChunkKey,
@@ -539,7 +452,6 @@ pub enum LocalCommand {
     },
     /// Counts the written and the reserved blocks of the first chunks in a range. Outcome: `Stored`.
     Stored {
-        /// Which group.
         group: GroupId,
         /// Which keys.
         range: KeyRange,
@@ -661,7 +573,6 @@ pub enum LocalOutcome {
     },
     /// A count of blocks.
     Stored {
-        /// Their bytes.
         bytes: u64,
         /// The count covers the range up to this key.
         through: ChunkKey,
@@ -683,7 +594,6 @@ impl LocalOutcome {
 /// The stored state of a group, passed to the core at start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupState {
-    /// Which group.
     pub group: GroupId,
     /// Number of the last durable change. Default: none yet.
     pub last: OpNumber,

@@ -23,7 +23,6 @@ use std::ops::Range;
 /// A version with given-up blocks, as its group's primary has it.
 #[derive(Clone, Copy, Debug)]
 pub struct Marked<'a> {
-    /// Its layer.
     pub layer: Layer,
     /// The layers of all the chunk's versions, ascending.
     pub layers: &'a [Layer],
@@ -38,7 +37,6 @@ pub struct Offer {
     pub to: Layer,
     /// The version on the other disk.
     pub from: Layer,
-    /// The blocks.
     pub blocks: BlockSet,
 }
 

@@ -8,7 +8,6 @@ use holdfast_types::{ChunkKey, SnapshotNumber};
 pub(crate) enum Span {
     /// Bytes `from .. to` of a chunk.
     Bytes {
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte.
         from: u32,
@@ -17,7 +16,6 @@ pub(crate) enum Span {
     },
     /// Everything about these chunks.
     Keys(KeyRange),
-    /// Nothing.
     Nothing,
 }
 

@@ -126,7 +126,6 @@ impl Mount {
         self.raised.get(&inode).copied()
     }
 
-    /// Id of the next call.
     pub(super) fn next_call(&self) -> u64 {
         self.call_next
     }

@@ -277,7 +277,6 @@ struct Sim {
     calls_next: u64,
     /// Of shard 0, and of the shard of the clients' volume.
     truth: [Truth; 2],
-    /// Of the other shards.
     other_truths: BTreeMap<ShardId, Truth>,
     record: Record,
     stats: Stats,

@@ -52,7 +52,6 @@ pub struct Stats {
     pub directory_turns: u64,
     /// Turns that were granted at the ends of files.
     pub append_turns: u64,
-    /// Mounts.
     pub mounts: u64,
     /// Mounts refused because they or another mount were exclusive.
     pub mounts_refused: u64,

@@ -51,7 +51,6 @@ pub struct Record {
     pub secret: String,
     /// Whether it has created the cluster.
     pub is_first: bool,
-    /// The cluster's id.
     pub cluster: String,
     /// The text of its first cluster.toml.
     pub cluster_file: String,

@@ -69,7 +69,6 @@ impl Admitted {
         !self.lacking.is_empty()
     }
 
-    /// That node's certificate.
     pub fn node_certificate(&self) -> Option<&Issued> {
         self.storage.as_ref().map(|(_, issued)| issued)
     }

@@ -131,7 +131,6 @@ impl<'a> Registry<'a> {
         }
     }
 
-    /// The cluster file of a host.
     pub fn host_file(&self) -> ClusterFile {
         let servers = self.view.addresses.iter().map(|(id, at)| MetadataAddress { id: *id, address: at.clone() });
         ClusterFile { cluster: self.file.cluster, tls: layout::client_files(), metadata: servers.collect() }

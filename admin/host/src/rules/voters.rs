@@ -30,22 +30,15 @@ pub enum Step {
         replaces: Option<u64>,
     },
     /// Removes a metadata server.
-    RemoveServer {
-        /// Its id.
-        id: u64,
-    },
+    RemoveServer { id: u64 },
     /// Records a metadata server's new address.
     MoveServer {
-        /// Its id.
         id: u64,
         /// `HOST:PORT`.
         address: String,
     },
     /// Drains a storage node, and removes it.
-    RemoveNode {
-        /// Its id.
-        id: u64,
-    },
+    RemoveNode { id: u64 },
 }
 
 /// The servers that the cluster has not been told of, by host.

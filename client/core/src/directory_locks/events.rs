@@ -77,7 +77,6 @@ pub enum Event {
 pub enum Action {
     /// Record the handle in the recovery journal, and answer its open.
     Admit {
-        /// The handle.
         handle: u64,
         /// The kernel must not serve it from a cached listing, so that its use shows.
         is_observed: bool,

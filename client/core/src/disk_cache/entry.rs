@@ -73,9 +73,7 @@ impl Header {
 /// Whole blocks that a storage node has sent, for the cache.
 #[derive(Clone, Debug)]
 pub struct Fill {
-    /// Which chunk.
     pub chunk: ChunkKey,
-    /// Its stamp.
     pub stamp: Stamp,
     /// The first byte within the chunk.
     pub offset: u32,

@@ -27,7 +27,6 @@ const BLOCK: usize = BLOCK_BYTES as usize;
 pub struct Cached {
     /// The entry's stamp.
     pub stamp: Stamp,
-    /// The bytes.
     pub bytes: Bytes,
 }
 

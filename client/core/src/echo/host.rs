@@ -48,7 +48,6 @@ pub enum Echo {
     Create(Name, Node),
     /// Removes a name.
     Remove(Spot, Actor),
-    /// Renames.
     Rename {
         /// The old name.
         from: Spot,
@@ -92,7 +91,6 @@ pub enum Failed {
 /// A name that the volume has now, with its inode's times.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// The name.
     pub name: Name,
     /// The inode.
     pub node: Node,

@@ -184,7 +184,6 @@ impl MountLosses {
         self.unsynced.take().inspect(|_| journal.remove(UNSYNCED))
     }
 
-    /// The error for the unmount.
     pub fn for_unmount(&self) -> Option<ClientError> {
         self.untold.values().next().cloned()
     }

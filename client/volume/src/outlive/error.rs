@@ -12,7 +12,6 @@ pub enum OutliveError {
     Io {
         /// The operation.
         what: &'static str,
-        /// The path.
         path: PathBuf,
         /// Why.
         source: io::Error,

@@ -21,9 +21,7 @@ const GENERATION_LINE: &str = "Generation: ";
 /// Whom a certificate names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Holder {
-    /// A metadata server.
     Metadata(ServerId),
-    /// A storage node.
     Storage(NodeId),
     /// A mount or a plugin.
     Client(u64),
@@ -238,7 +236,6 @@ pub enum Change {
     Announce {
         /// The next authority's certificate, in PEM.
         certificate: String,
-        /// Its key.
         key: Secret,
     },
     /// Enters the phase that follows.
@@ -271,7 +268,6 @@ pub enum AuthorityRequest {
     Change {
         /// The version that the administrator has seen.
         version: u64,
-        /// The change.
         change: Change,
     },
     /// An administrator creates a join token, which only this server will accept. Answer: `Certified`, for the token's
@@ -289,7 +285,6 @@ pub enum AuthorityRequest {
     // ---- feature level 6 ----
     /// Whether a departed host's keys have ended. Answer: `Done`, `NoKey`, or `Unavailable` until then.
     Departure {
-        /// The host.
         host: u64,
         /// A version of the roster that has its departure.
         roster: LogIndex,

@@ -81,13 +81,11 @@ impl CredentialId {
 pub enum Caller {
     /// The built-in `client-1`.
     Client,
-    /// A storage node.
     Storage(NodeId),
     /// A metadata server.
     Server(ServerId),
     /// The built-in `admin-1`.
     Admin,
-    /// An issued credential.
     Issued(CredentialId),
 }
 
@@ -189,7 +187,6 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// The role.
     pub fn role(&self) -> Role {
         match self {
             Self::Administrator => Role::Administrator,
@@ -230,9 +227,7 @@ pub struct NewCredential {
 /// A credential, as administrators see it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credential {
-    /// Its id.
     pub id: CredentialId,
-    /// Its name.
     pub name: String,
     /// What it may do.
     pub scope: Scope,

@@ -83,7 +83,6 @@ pub enum KeyRecord {
     Certified {
         /// Whom the certificate names.
         holder: Holder,
-        /// The key.
         key: KeyId,
         /// The generation of the authorities that it has.
         generation: u64,
@@ -92,7 +91,6 @@ pub enum KeyRecord {
     Seen {
         /// Whom its certificate names.
         holder: Holder,
-        /// The key.
         key: KeyId,
     },
     /// This is the signing key, so all earlier ones are retired.

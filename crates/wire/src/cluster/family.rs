@@ -277,7 +277,6 @@ impl Readers {
         Self { paths: family.members().map(|(member, layer)| (member, family.ancestry(layer))).collect(), family }
     }
 
-    /// The family.
     pub fn family(&self) -> &Family {
         &self.family
     }

@@ -53,7 +53,6 @@ pub struct ShardHistory {
     pub term: Term,
     /// Term and index of the last durable entry. Ordered as Raft compares logs in an election.
     pub last: (Term, LogIndex),
-    /// The applied index.
     pub applied: LogIndex,
     /// The voters as of `applied`: two sets during a joint change, none on a server that has not joined yet.
     pub voters: Vec<Vec<ServerId>>,

@@ -51,7 +51,6 @@ pub struct Pools(pub Vec<PoolStatus>);
 /// A pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolStatus {
-    /// Its name.
     pub name: String,
     /// `None` while it has no groups.
     pub id: Option<PoolId>,

@@ -11,7 +11,6 @@ use std::net::IpAddr;
 pub struct Locate {
     /// The wanted server's role, numbered as in a hello.
     pub role: u16,
-    /// Its id.
     pub id: u64,
 }
 

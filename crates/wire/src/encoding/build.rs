@@ -17,7 +17,6 @@ use std::fmt;
 /// A build of Holdfast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Build {
-    /// Its version.
     pub version: Version,
     /// The commit it was built from.
     pub commit: Commit,

@@ -202,7 +202,6 @@ impl Header {
         Ok(())
     }
 
-    /// The bytes of this header.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut raw = Raw {
             magic: MAGIC,

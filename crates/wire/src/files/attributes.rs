@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// An inode's attributes: those of `stat(2)`, and the extra ones that the client needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attributes {
-    /// Which inode.
     pub inode: InodeId,
     /// Its type.
     pub kind: FileKind,

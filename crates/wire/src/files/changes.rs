@@ -32,7 +32,6 @@ pub struct FeedId {
 /// A position in a feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
-    /// Which feed.
     pub feed: FeedId,
     /// The number of changes before the position.
     pub position: u64,
@@ -90,7 +89,6 @@ pub struct Node {
 pub struct Name {
     /// The directory.
     pub parent: InodeId,
-    /// The name in it.
     pub name: FileName,
 }
 
@@ -116,7 +114,6 @@ pub enum Action {
     Linked(Name),
     /// It has lost a name.
     Removed {
-        /// The name.
         name: Name,
         /// It has no other.
         is_last: bool,
@@ -205,7 +202,6 @@ pub struct WriteReport {
 pub struct ReportedWrite {
     /// The file.
     pub inode: InodeId,
-    /// It is a close.
     pub is_close: bool,
     /// The number of the last asynchronous operation before it, which is committed.
     pub after_operation: u64,
@@ -225,7 +221,6 @@ pub enum Peek {
     Settled(InodeId),
     /// Like `Query::ReadDirectory`, without attributes.
     Entries {
-        /// The directory.
         directory: InodeId,
         /// 0 to start, or the `cookie` of the entry to continue after.
         after: u64,
@@ -238,7 +233,6 @@ pub enum Peek {
     // ---- feature level 6 ----
     /// Like `Query::ReadDirectory`, with attributes.
     Listing {
-        /// The directory.
         directory: InodeId,
         /// 0 to start, or the `cookie` of the entry to continue after.
         after: u64,

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 pub enum FileKind {
     /// A regular file.
     File,
-    /// A directory.
     Directory,
     /// A symbolic link.
     Symlink,
@@ -17,6 +16,5 @@ pub enum FileKind {
     Socket,
     /// A character device.
     CharDevice,
-    /// A block device.
     BlockDevice,
 }

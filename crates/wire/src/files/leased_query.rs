@@ -25,9 +25,7 @@ pub struct LeasedOutcome {
 /// A query that the mount has not sent, with its answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnsweredAhead {
-    /// The query.
     pub query: Query,
-    /// Its outcome.
     pub outcome: Outcome,
     /// The read leases that come with it.
     pub leased: Option<Leased>,

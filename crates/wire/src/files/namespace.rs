@@ -26,7 +26,6 @@ pub enum NewNode {
     Symlink(Bytes),
     /// A pipe.
     Fifo,
-    /// A socket.
     Socket,
     /// A character device of this number.
     CharDevice(u32),
@@ -197,14 +196,10 @@ pub enum Query {
     Lookup {
         /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: FileName,
     },
     /// Attributes. Answer: `Attributes`.
-    GetAttributes {
-        /// Of which inode.
-        inode: InodeId,
-    },
+    GetAttributes { inode: InodeId },
     /// Entries after a position, in stable order. Answer: `Directory`.
     ReadDirectory {
         /// Directory.
@@ -223,27 +218,19 @@ pub enum Query {
     },
     /// Value of an extended attribute. Answer: `Bytes`.
     GetXattr {
-        /// Of which inode.
         inode: InodeId,
         /// Which attribute.
         name: Bytes,
     },
     /// Names of extended attributes. Answer: `Names`.
-    ListXattrs {
-        /// Of which inode.
-        inode: InodeId,
-    },
+    ListXattrs { inode: InodeId },
     /// Totals of the volume, for `statfs(2)`. Answer: `VolumeUsage`.
     StatVolume,
     /// Waits until `trim_from` of an inode is clear. Answer: `Attributes`.
-    AwaitTrim {
-        /// Of which inode.
-        inode: InodeId,
-    },
+    AwaitTrim { inode: InodeId },
     /// Waits until no other session blocks opening a file. Grants nothing: the open may still be refused. Answer:
     /// `Done`, or `Busy` once the policy's wait is over and every blocking session has since shown that it is alive.
     AwaitOpen {
-        /// Which inode.
         inode: InodeId,
         /// The access mode.
         access: Access,
@@ -254,14 +241,12 @@ pub enum Query {
     TestLock {
         /// On which inode.
         inode: InodeId,
-        /// Which lock.
         lock: Lock,
     },
     /// Waits until no lock conflicts with this one. Does not grant it. Answer: `Done`, or `Deadlock`.
     AwaitLock {
         /// On which inode.
         inode: InodeId,
-        /// Which lock.
         lock: Lock,
     },
     // ---- protocol level 2 ----
@@ -286,7 +271,6 @@ pub enum Query {
     // ---- feature level 3 ----
     /// `AwaitOpen` for anything that a policy or a guard can refuse. Answer: `Done`, `Busy` or `TextBusy`.
     AwaitAccess {
-        /// Which inode.
         inode: InodeId,
         /// What was refused.
         intent: Intent,
@@ -411,7 +395,6 @@ pub enum Mutation {
     Create {
         /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: FileName,
         /// The kind of inode.
         node: NewNode,
@@ -430,7 +413,6 @@ pub enum Mutation {
     },
     /// Adds a hard link to an inode that is not a directory. Answer: `Attributes` of the inode.
     Link {
-        /// Which inode.
         inode: InodeId,
         /// Directory of the new name.
         parent: InodeId,
@@ -441,7 +423,6 @@ pub enum Mutation {
     Unlink {
         /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: FileName,
         /// The inode that the client expects to remove, if this session has it open. It then stays as an orphan.
         open: Option<InodeId>,
@@ -450,7 +431,6 @@ pub enum Mutation {
     RemoveDirectory {
         /// Directory it is in.
         parent: InodeId,
-        /// Its name.
         name: FileName,
     },
     /// Renames. Answer: `Renamed`.
@@ -470,7 +450,6 @@ pub enum Mutation {
     },
     /// Changes attributes, truncates. Answer: `Attributes`.
     SetAttributes {
-        /// Of which inode.
         inode: InodeId,
         /// What to change.
         set: SetAttributes,
@@ -478,7 +457,6 @@ pub enum Mutation {
     /// Requests a size reservation up to `bound`. Waits while an ended session's bytes beyond `size`, or truncated
     /// bytes, are still being removed. Answer: `Attributes`.
     Reserve {
-        /// Which inode.
         inode: InodeId,
         /// The generation to be written. A mismatch is `Stale`.
         generation: Generation,
@@ -490,7 +468,6 @@ pub enum Mutation {
     /// Commits a size: the data up to `size` is durable, and the file grows to at least that. Answer: `Attributes`.
     #[strum(serialize = "publish")]
     CommitSize {
-        /// Which inode.
         inode: InodeId,
         /// The generation that was written. If a truncation has started a new one, the size stays unchanged.
         generation: Generation,
@@ -515,7 +492,6 @@ pub enum Mutation {
     /// Records the session as an opener, so that an unlink elsewhere keeps the inode and the open policy is enforced.
     /// Not needed under the volume lease. Answer: `Attributes`, or `OpenElsewhere`.
     Open {
-        /// Which inode.
         inode: InodeId,
         /// The access mode. An existing open for writing is not downgraded.
         access: Access,
@@ -523,14 +499,12 @@ pub enum Mutation {
     /// The session has closed its last handle and committed its size. Removes the opener and its size reservation, and
     /// purges an orphan without openers. Answer: `Done`.
     Close {
-        /// Which inode.
         inode: InodeId,
         /// Only the write handles are closed; read handles remain.
         keep_reading: bool,
     },
     /// Sets an extended attribute. Answer: `Done`.
     SetXattr {
-        /// Of which inode.
         inode: InodeId,
         /// Which attribute (1 to 255 bytes, no NUL).
         name: Bytes,
@@ -541,7 +515,6 @@ pub enum Mutation {
     },
     /// Removes an extended attribute. Answer: `Done`.
     RemoveXattr {
-        /// Of which inode.
         inode: InodeId,
         /// Which attribute.
         name: Bytes,
@@ -561,7 +534,6 @@ pub enum Mutation {
     },
     /// Sets or removes an ACL, and keeps the mode consistent with the access ACL. Answer: `Attributes`.
     SetAcl {
-        /// Of which inode.
         inode: InodeId,
         /// Selects a directory's default ACL instead of the access ACL.
         default: bool,
@@ -575,7 +547,6 @@ pub enum Mutation {
     SetLock {
         /// On which inode.
         inode: InodeId,
-        /// Which lock.
         lock: Lock,
     },
     /// Commits, in order, changes that the holder of write leases has already answered. Answer: `AsyncOps`.
@@ -593,7 +564,6 @@ pub enum Mutation {
     },
     /// `Release` of one delegation below feature level 2. It records no open, and brings no read lease. Answer: `Done`.
     ReturnDelegation {
-        /// Which inode.
         inode: InodeId,
         /// The index of the grant. A later delegation is unaffected.
         since: LogIndex,
@@ -669,7 +639,6 @@ pub enum Mutation {
     RemoveFoundDirectory {
         /// Directory it is in.
         parent: InodeId,
-        /// Its name.
         name: FileName,
         /// The directory that the caller has found.
         found: InodeId,
@@ -696,7 +665,6 @@ pub enum Mutation {
     ReserveAppend {
         /// Which file.
         inode: InodeId,
-        /// The reservation.
         end: crate::lease::Reservation,
     },
     /// Has the leader fence the session for good if it is silent while another session changes the volume. Answer: `Done`.
@@ -723,7 +691,6 @@ pub const SIZE_COMMITS_MAX: usize = 256;
 /// The fields of a [`Mutation::CommitSize`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SizeCommit {
-    /// Which inode.
     pub inode: InodeId,
     /// The generation that was written.
     pub generation: Generation,
@@ -788,7 +755,6 @@ impl Mutation {
         }
     }
 
-    /// The size commits in it.
     pub fn size_commits(&self) -> impl Iterator<Item = SizeCommit> + '_ {
         let (one, batch): (_, &[SizeCommit]) = match self {
             &Self::CommitSize { inode, generation, size, mtime, release, clear_set_ids, sparse } => {
@@ -844,9 +810,7 @@ pub struct LogEnd {
 /// An entry of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryEntry {
-    /// Its name.
     pub name: FileName,
-    /// Its inode.
     pub inode: InodeId,
     /// The inode's type.
     pub kind: FileKind,
@@ -905,7 +869,6 @@ pub enum Outcome {
     },
     /// Attributes as they are after the operation.
     Attributes {
-        /// The attributes.
         attributes: Attributes,
     },
     /// Created, or found by a non-exclusive create.
@@ -917,14 +880,12 @@ pub enum Outcome {
         /// The inode inherited ACLs from its directory, so the client does not know its extended attributes.
         inherited: bool,
     },
-    /// Removed.
     Removed {
         /// The inode that lost a name, as it is now; `links` 0 means that it is gone or an orphan.
         attributes: Attributes,
         /// The inode is kept because a session has it open.
         orphan: bool,
     },
-    /// Renamed.
     Renamed {
         /// The inode that moved.
         moved: Attributes,
@@ -944,7 +905,6 @@ pub enum Outcome {
     },
     /// A symlink's target or an attribute's value.
     Bytes(Bytes),
-    /// Names.
     Names(Vec<Bytes>),
     /// Totals.
     Usage(VolumeUsage),
@@ -973,7 +933,6 @@ pub enum Outcome {
     },
     /// A range of inode numbers that is reserved for this session.
     Numbers {
-        /// The first.
         first: InodeId,
         /// How many.
         count: u32,

@@ -89,7 +89,6 @@ pub enum Use {
     Write,
     /// It was granted a lock.
     Lock {
-        /// The lock space.
         space: LockSpace,
         /// Whether the lock was exclusive.
         exclusive: bool,
@@ -120,8 +119,6 @@ impl Use {
 pub struct Resumable {
     /// The ended session.
     pub session: SessionId,
-    /// Its volume.
     pub volume: VolumeId,
-    /// Its client.
     pub client: ClientRecord,
 }

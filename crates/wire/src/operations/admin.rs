@@ -28,7 +28,6 @@ pub enum AdminRequest {
     ListChunks {
         /// The member, including its incarnation.
         member: MemberId,
-        /// The group.
         group: GroupId,
         /// The keys to list.
         range: KeyRange,
@@ -57,7 +56,6 @@ pub enum AdminRequest {
     },
     /// Fetches the next rows of a held table. Answer: `Rows`.
     BackupRows {
-        /// The backup's id.
         backup: u64,
         /// The shard whose table is read.
         shard: ShardId,
@@ -65,10 +63,7 @@ pub enum AdminRequest {
         after: Bytes,
     },
     /// Releases the snapshots. Answer: `Held`, describing what was held.
-    BackupEnd {
-        /// The backup's id.
-        backup: u64,
-    },
+    BackupEnd { backup: u64 },
     /// Lists the files without holes in a metadata server's local table. Answer: `Files`.
     ListFiles {
         /// Start after this volume and inode.
@@ -128,7 +123,6 @@ pub enum AdminRequest {
     ListVersions {
         /// The member, including its incarnation.
         member: MemberId,
-        /// The group.
         group: GroupId,
         /// The keys to list.
         range: KeyRange,
@@ -148,7 +142,6 @@ pub enum AdminRequest {
     ListNumberedChunks {
         /// The member, including its incarnation.
         member: MemberId,
-        /// The group.
         group: GroupId,
         /// The keys to list.
         range: KeyRange,
@@ -178,7 +171,6 @@ pub enum AdminRequest {
     ListIntact {
         /// The disk, including its incarnation.
         member: MemberId,
-        /// The group.
         group: GroupId,
         /// The chunk, in any layer.
         chunk: ChunkKey,
@@ -187,7 +179,6 @@ pub enum AdminRequest {
     ReadBlocks {
         /// The disk, including its incarnation.
         member: MemberId,
-        /// The group.
         group: GroupId,
         /// The version.
         chunk: ChunkKey,
@@ -220,10 +211,7 @@ pub enum AdminAnswer {
     /// A snapshot of a table is held for a backup.
     Held(HeldTable),
     /// The server has not yet applied the requested index.
-    Behind {
-        /// Its applied index.
-        applied: LogIndex,
-    },
+    Behind { applied: LogIndex },
     /// Rows of a table, in key order.
     Rows {
         /// Keys and values.
@@ -233,7 +221,6 @@ pub enum AdminAnswer {
     },
     /// A page of files without holes.
     Files {
-        /// The files.
         files: Vec<WholeFile>,
         /// The `after` for the next page; `None` if this is the last.
         next: Option<(VolumeId, InodeId)>,
@@ -303,9 +290,7 @@ pub enum AdminAnswer {
 /// A version of a chunk in which one disk has damaged blocks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DamagedChunk {
-    /// The disk.
     pub disk: DiskId,
-    /// The group.
     pub group: GroupId,
     /// The version.
     pub chunk: ChunkKey,
@@ -335,7 +320,6 @@ impl FoundPaths {
 /// The scrub status of a group, from its primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupScrub {
-    /// The group.
     pub group: GroupId,
     /// The last completed scrub: its age in seconds, and its result.
     pub last: Option<(u64, ScrubResult)>,
@@ -350,7 +334,6 @@ pub struct GroupScrub {
 pub struct WholeFile {
     /// The volume, or its family. A family's file is listed once for each generation and size that a member has.
     pub volume: VolumeId,
-    /// The inode.
     pub inode: InodeId,
     /// The current generation.
     pub generation: Generation,
@@ -361,7 +344,6 @@ pub struct WholeFile {
 /// A snapshot of a table that a metadata server holds for a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldTable {
-    /// The backup's id.
     pub backup: u64,
     /// The last log entry that the snapshot includes.
     pub index: LogIndex,
@@ -383,7 +365,6 @@ pub struct HeldByNode {
 /// A disk's progress in one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldGroup {
-    /// The group.
     pub group: GroupId,
     /// The disk, with its current incarnation.
     pub member: MemberId,
@@ -394,7 +375,6 @@ pub struct HeldGroup {
 /// The progress and findings of a metadata server's check of its own tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableCheck {
-    /// The check's id.
     pub check: u64,
     /// Inodes checked so far, and the expected number according to the volumes' totals.
     pub inodes: (u64, u64),
@@ -413,7 +393,6 @@ pub struct TableCheck {
 /// One member's replica of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkFacts {
-    /// The chunk.
     pub chunk: ChunkKey,
     /// Its length in bytes.
     pub length: u32,
@@ -479,7 +458,6 @@ pub enum Holding {
 /// One holder of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
-    /// The session.
     pub session: SessionId,
     /// What it holds.
     pub what: Holding,
@@ -508,7 +486,6 @@ pub const HOLDERS_MAX: usize = 1000;
 /// A metadata server's own status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerStatus {
-    /// The server.
     pub id: ServerId,
     /// Its process id.
     pub pid: u32,
@@ -538,7 +515,6 @@ pub struct ShardStatus {
     pub leader: Option<ServerId>,
     /// The current term.
     pub term: Term,
-    /// The applied index.
     pub applied: LogIndex,
     /// The index of the last log entry.
     pub last: LogIndex,
@@ -547,9 +523,7 @@ pub struct ShardStatus {
 /// The cluster as shard 0's leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
-    /// The cluster's id.
     pub cluster: ClusterId,
-    /// Map version.
     pub version: MapVersion,
     /// The number of replicas of a volume that has none of its own.
     pub replicas: u32,
@@ -592,7 +566,6 @@ pub enum ServerPlace {
 /// Shard 0's record of a metadata server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerRecord {
-    /// The server.
     pub id: ServerId,
     /// `HOST:PORT`.
     pub address: String,
@@ -643,7 +616,6 @@ impl RebuildStatus {
 /// A storage node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageStatus {
-    /// The node.
     pub id: NodeId,
     /// `HOST:PORT`.
     pub address: String,
@@ -667,14 +639,12 @@ pub struct StorageStatus {
     pub given_up: bool,
     /// Its failure domains.
     pub labels: Vec<(String, String)>,
-    /// Its disks.
     pub disks: Vec<DiskStatus>,
 }
 
 /// A disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskStatus {
-    /// The disk.
     pub id: DiskId,
     /// Its current incarnation.
     pub incarnation: Incarnation,
@@ -691,7 +661,6 @@ pub struct DiskStatus {
 /// The respect in which a disk is slower than its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SlowIn {
-    /// Reads.
     Reads,
     /// Making writes durable.
     Writes,
@@ -717,19 +686,15 @@ pub struct Slowness {
 /// A session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionStatus {
-    /// The session.
     pub id: SessionId,
-    /// Its volume.
     pub volume: VolumeId,
     /// The mount's host.
     pub host: String,
     /// Process id of the mount.
     pub pid: u32,
-    /// The mount point.
     pub mount_point: String,
     /// The orchestrator's name for the mount's user, such as a container. Empty if there is none.
     pub instance: String,
-    /// Generation of that instance.
     pub instance_generation: InstanceGeneration,
     /// Its state in shard 1, as far as the answering server knows.
     pub state: SessionState,

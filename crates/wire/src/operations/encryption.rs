@@ -80,7 +80,6 @@ pub struct Directory {
 /// A server's report on its directories.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directories {
-    /// The server.
     pub server: Holder,
     /// Orders the reports of this server: the time in milliseconds since 1970.
     pub stamp: u64,
@@ -90,7 +89,6 @@ pub struct Directories {
     pub supplied: Vec<Fingerprint>,
     /// Why that reading failed.
     pub source_error: Option<String>,
-    /// Its directories.
     pub directories: Vec<Directory>,
     /// Later fields.
     pub extensions: Extensions,

@@ -158,7 +158,6 @@ impl Extension for Health {
 /// A volume and what counts against its limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeUse {
-    /// The volume.
     pub record: VolumeRecord,
     /// The sum of its file sizes, in whole blocks.
     pub bytes: u64,
@@ -180,7 +179,6 @@ pub struct DiskReports {
 /// The damaged blocks of one disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskDamage {
-    /// The disk.
     pub disk: DiskId,
     /// Blocks that are damaged now.
     pub unrepaired: u64,

@@ -137,7 +137,6 @@ pub struct Permit {
 /// The hosts, including those that have left.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
-    /// The hosts by id.
     pub hosts: BTreeMap<u64, Host>,
     /// Every id that a host's metadata server has had.
     #[serde(rename = "seats")]
@@ -215,7 +214,6 @@ pub enum HostRequest {
     Issue {
         /// The version of the roster that this was decided on.
         version: LogIndex,
-        /// The host.
         host: u64,
         /// Which of its credentials.
         purpose: Purpose,
@@ -223,7 +221,6 @@ pub enum HostRequest {
     // ---- feature level 5 ----
     /// Records where a metadata server now runs. It changes no vote. Answer: `Version`.
     MoveServer {
-        /// The server.
         server: ServerId,
         /// `HOST:PORT`.
         address: String,
@@ -249,7 +246,6 @@ pub enum HostAnswer {
 pub struct Reading {
     /// The index of its last change. 0 if none is stored.
     pub version: LogIndex,
-    /// The roster.
     pub roster: Roster,
     /// The hosts whose agents have called lately.
     pub present: BTreeSet<u64>,
@@ -262,7 +258,6 @@ pub struct Reading {
 /// A host in the cluster's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostStatus {
-    /// Its id.
     pub id: u64,
     /// Its entry, without the secret.
     pub host: Host,

@@ -42,7 +42,6 @@ impl Launch {
 /// One server's last known launch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Launched {
-    /// The server.
     pub server: Holder,
     /// What started it.
     pub launch: Launch,

@@ -36,7 +36,6 @@ pub fn directory_of(shard: ShardId) -> String {
 /// Describes one copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The server that wrote it.
     pub server: ServerId,

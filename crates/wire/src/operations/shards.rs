@@ -12,7 +12,6 @@ pub struct NewServer {
     pub server: ServerId,
     /// `HOST:PORT`.
     pub address: String,
-    /// The shard.
     pub shard: ShardId,
     /// The shard is new, and the server's directory is prepared to begin its log.
     pub founds: bool,
@@ -95,7 +94,6 @@ impl Extension for ShardWitness {
 /// One shard of volumes, as shard 0's leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardSummary {
-    /// The shard.
     pub id: ShardId,
     /// Its servers that have not left, including joining ones.
     pub servers: Vec<ServerId>,

@@ -31,7 +31,6 @@ impl ClusterStatusV2 {
         self.extensions.get().ok().flatten().unwrap_or_default()
     }
 
-    /// The pools.
     pub fn pools(&self) -> Pools {
         self.extensions.get().ok().flatten().unwrap_or_default()
     }

@@ -16,7 +16,6 @@ pub const FORK_LABEL: &str = "holdfast.io/forked";
 pub struct Rival {
     /// Its `VOLUME ID` in the list of backups.
     pub id: String,
-    /// Its name.
     pub name: String,
     /// The backup target or the URL at which to follow it. `None` if no command should be offered: only its name relates
     /// it to the standby's source, or its repository needs a target that the cluster lacks.

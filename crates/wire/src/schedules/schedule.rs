@@ -248,7 +248,6 @@ impl fmt::Display for Rules {
 /// A volume's schedule. The default does nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Schedule {
-    /// The rules of its snapshots.
     pub snapshots: Option<Rules>,
     /// The rules of its backups, and the name of their target.
     pub backups: Option<(Rules, String)>,

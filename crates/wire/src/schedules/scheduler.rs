@@ -93,13 +93,10 @@ pub struct Run {
 /// An open run, and what the scheduler needs for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// The volume.
     pub volume: VolumeId,
-    /// Its name.
     pub name: String,
     /// What to do.
     pub task: Task,
-    /// The run.
     pub run: Run,
     /// The task's [`crate::schedule::Rules`].
     pub rules: String,
@@ -121,11 +118,8 @@ pub enum Outcome {
 /// The state of one task of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
-    /// The volume.
     pub volume: VolumeId,
-    /// Its name.
     pub name: String,
-    /// The task.
     pub task: Task,
     /// Its [`crate::schedule::Rules`].
     pub rules: String,
@@ -172,9 +166,7 @@ impl TaskStatus {
 /// A standby, and how it fares.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyStatus {
-    /// The volume.
     pub volume: VolumeId,
-    /// Its name.
     pub name: String,
     /// It is deleted, and would be a standby again if it were undeleted.
     pub is_deleted: bool,
@@ -222,7 +214,6 @@ pub enum ScheduleRequest {
     Targets,
     /// Defines or replaces a target, or removes one that no volume names. Idempotent. Answer: `Response::Done`.
     SetTarget {
-        /// Its name.
         name: String,
         /// `None` removes it.
         target: Option<Target>,
@@ -231,9 +222,7 @@ pub enum ScheduleRequest {
     Jobs,
     /// Closes a run, if it is still open. Sent by the scheduler. Answer: `Response::Done`.
     Finish {
-        /// The volume.
         volume: VolumeId,
-        /// The task.
         task: Task,
         /// The run's number.
         number: u64,
@@ -243,10 +232,7 @@ pub enum ScheduleRequest {
     /// Lists purged volumes that had a schedule. Sent by the scheduler. Answer: `Purged`.
     Purged,
     /// A purged volume has no scheduled snapshot left. Sent by the scheduler. Answer: `Response::Done`.
-    Forget {
-        /// The volume.
-        volume: VolumeId,
-    },
+    Forget { volume: VolumeId },
 
     // ---- level 3 ----
     /// Answer: `Repositories`.
@@ -276,9 +262,7 @@ pub enum ScheduleRequest {
         /// Start after this id; 0 for the first page.
         after: VolumeId,
     },
-    /// Changes a standby.
     ChangeStandby {
-        /// Its volume.
         volume: VolumeId,
         /// The change, which states the answer.
         change: StandbyChange,
@@ -289,7 +273,6 @@ pub enum ScheduleRequest {
     TargetStates,
     /// Defines or replaces a target. It forgets its repository if the terms allow a new one. Answer: `Response::Done`.
     DefineTarget {
-        /// Its name.
         name: String,
         /// Its settings.
         target: Target,
@@ -377,13 +360,11 @@ fn check_texts<'a>(texts: impl IntoIterator<Item = &'a String>) -> Result<(), St
 /// The answer to a [`ScheduleRequest`] that has a result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScheduleAnswer {
-    /// Tasks.
     Tasks(Vec<TaskStatus>),
     /// All targets, by name.
     Targets(BTreeMap<String, Target>),
     /// The open runs of each task that have waited longest.
     Jobs(Vec<Job>),
-    /// Purged volumes.
     Purged(Vec<VolumeId>),
     /// The id of the repository that each target remembers, by the target's name. Level 3.
     Repositories(BTreeMap<String, String>),

@@ -75,7 +75,6 @@ pub struct Point {
     pub snapshot: VolumeId,
     /// The id and the full name of a snapshot that also has the follower's inventory of it.
     pub inventory: (VolumeId, String),
-    /// The backup's id.
     pub backup: u64,
     /// The volume that was backed up.
     pub source: (ClusterId, VolumeId),
@@ -183,7 +182,6 @@ impl StandbyChange {
 /// An attempt that has begun.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
-    /// Its number.
     pub number: u64,
     /// The point that the volume now equals, if it is known to equal one.
     pub base: Option<Point>,

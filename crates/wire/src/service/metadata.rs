@@ -43,7 +43,6 @@ pub struct Envelope {
     pub term: Term,
     /// Inodes that the session does not serve from its cache until this mutation is answered, so they need no recall.
     pub bypassed: Vec<InodeId>,
-    /// The request.
     pub request: Request,
 }
 
@@ -80,10 +79,7 @@ pub enum Request {
     },
     /// Ends a session and waits until every storage node refuses it. Answer: `Fenced`. Sent by shard 1's leader and by
     /// administrators.
-    FenceSession {
-        /// The session.
-        session: SessionId,
-    },
+    FenceSession { session: SessionId },
     /// Fetches the map if it is newer than `have`. Answer: `Map`. A client that waits or has a map gets no sessions,
     /// and only a change of nodes, views or homes ends its wait.
     GetMap {
@@ -96,16 +92,13 @@ pub enum Request {
     Heartbeat(Heartbeat),
     /// A primary asks to mark a syncing member in sync, as it has every settled operation durably. Answer: `View`.
     Promote {
-        /// The group.
         group: GroupId,
         /// Epoch of the primary's view.
         epoch: Epoch,
-        /// The member.
         member: MemberId,
     },
     /// A member asks to remove an unresponsive member from the view. Answer: `View`.
     Evict {
-        /// The group.
         group: GroupId,
         /// Epoch of the reporter's view.
         epoch: Epoch,
@@ -128,10 +121,7 @@ pub enum Request {
         reporter: NodeId,
     },
     /// Before a planned stop, removes a node from each view that has another in-sync member. Answer: `Done`.
-    LeaveViews {
-        /// The node.
-        node: NodeId,
-    },
+    LeaveViews { node: NodeId },
     /// Announces that shard 1's leader is about to remove chunks. Once the map records its term, storage nodes refuse
     /// removals from leaders of earlier terms. Sent by metadata servers. Answer: `Done`.
     LeadVolumes {
@@ -141,7 +131,6 @@ pub enum Request {
     /// Shard 1's Raft membership now matches a server's recorded state. Sent by shard 1's leader, because only it knows
     /// that for certain. Answer: `Done`.
     ServerArrived {
-        /// The server.
         server: ServerId,
         /// The recorded state that the sender acted on.
         place: ServerPlace,
@@ -157,23 +146,17 @@ pub enum Request {
         replaces: Option<ServerId>,
     },
     /// Removes a metadata server permanently. Answer and progress as for `AddServer`. Sent by administrators.
-    RemoveServer {
-        /// The server.
-        server: ServerId,
-    },
+    RemoveServer { server: ServerId },
     /// Puts a storage node into use, drains it or removes it. `Gone` cannot be requested: it follows `Leaving`. Answer:
     /// `Done` once it is recorded; `Status` shows the progress. Sent by administrators.
     PlaceStorage {
-        /// The node.
         node: NodeId,
         /// Its new membership state.
         place: StoragePlace,
     },
     /// Creates a volume. Answer: `Volume`.
     CreateVolume {
-        /// Its name.
         name: String,
-        /// Its limits.
         limits: Limits,
         /// Its default open policy.
         open: OpenPolicy,
@@ -191,10 +174,7 @@ pub enum Request {
         labels: Labels,
     },
     /// A volume and its labels. Answer: `VolumeFacts` of one, or `NoVolume`.
-    DescribeVolume {
-        /// Its name.
-        name: String,
-    },
+    DescribeVolume { name: String },
     /// Lists volumes and their labels by name. Answer: `VolumeFacts`, which is empty only if there are no more.
     DescribeVolumes {
         /// Start after this name; empty for the first page.
@@ -205,23 +185,16 @@ pub enum Request {
     /// Sets a volume's limits, which take effect within a second. Existing data stays. Answer: `Volume`. Sent by
     /// administrators.
     LimitVolume {
-        /// Its name.
         name: String,
         /// Replaces both limits: an omitted one is removed.
         limits: Limits,
     },
     /// Sets a volume's default open policy, which applies to later opens within a second. Answer: `Volume`. Sent by
     /// administrators and orchestrators.
-    SetOpenPolicy {
-        /// Its name.
-        name: String,
-        /// The policy.
-        open: OpenPolicy,
-    },
+    SetOpenPolicy { name: String, open: OpenPolicy },
     /// Deletes an unmounted volume; from feature level 2 on it can be undeleted. Answer: `Done`. If `seen` does not
     /// match, nothing changes and the answer is the current `VolumeFacts`.
     DeleteVolume {
-        /// Its name.
         name: String,
         /// Delete only if the id and labels version match, so that a decision based on the labels still holds.
         seen: Option<(VolumeId, u64)>,
@@ -233,14 +206,10 @@ pub enum Request {
 
     // ---- shard 1 ----
     /// Makes shard 1 refuse all changes from a session that shard 0 has fenced. Answer: `Done`, once committed.
-    EndSession {
-        /// The session.
-        session: SessionId,
-    },
+    EndSession { session: SessionId },
     /// Ends an instance's sessions of lower generations, and refuses new ones. Idempotent. Answer: `Done`, once every
     /// storage node refuses them. Sent by administrators and orchestrators.
     RaiseGeneration {
-        /// The volume.
         volume: VolumeId,
         /// The instance's name (1 to 255 bytes).
         instance: String,
@@ -283,13 +252,9 @@ pub enum Request {
     /// Changes the namespace.
     Mutate(Mutation),
     /// Describes up to 1,000 inodes for the chunk check; needs no session. Answer: `Inodes`, in the same order.
-    InspectInodes {
-        /// The inodes.
-        inodes: Vec<(VolumeId, InodeId)>,
-    },
+    InspectInodes { inodes: Vec<(VolumeId, InodeId)> },
     /// Lists an inode's opens, leases and locks, and their waiters; needs no session. Answer: `Holders` of one inode.
     ListHolders {
-        /// The volume.
         volume: VolumeId,
         /// The path's components, from the root.
         path: Vec<FileName>,
@@ -297,7 +262,6 @@ pub enum Request {
     /// Lists locked inodes with their holders and waiters; needs no session. The holder of the volume lease is listed
     /// under the root. Answer: `Holders` in inode order, empty if there are no more.
     ListLocks {
-        /// The volume.
         volume: VolumeId,
         /// Start after this inode; 0 for the first page.
         after: InodeId,
@@ -342,16 +306,12 @@ pub enum Request {
     },
     /// Puts a deleted volume back into use. Idempotent. Answer: `Volume`.
     UndeleteVolume {
-        /// Its id.
         volume: VolumeId,
         /// Its former name, or another.
         name: String,
     },
     /// Removes a deleted volume's contents in the background, irreversibly. Idempotent. Answer: `Done`.
-    PurgeVolume {
-        /// Its id.
-        volume: VolumeId,
-    },
+    PurgeVolume { volume: VolumeId },
     /// Sets how long the volumes that are deleted from now on are kept. Answer: `Done`.
     SetRetention {
         /// The retention; 0 purges them at once.
@@ -374,10 +334,7 @@ pub enum Request {
         after: CredentialId,
     },
     /// Revokes a credential and fences its sessions; a provisioner only a node plugin's. Idempotent. Answer: `Fenced`.
-    RevokeCredential {
-        /// Its name.
-        name: String,
-    },
+    RevokeCredential { name: String },
     /// Shard 1. Answer: `Done` if a credential is no longer valid and its sessions are released, or else `Unavailable`.
     AwaitRevocation {
         /// The credential's name.
@@ -386,7 +343,6 @@ pub enum Request {
     /// Lets a node plugin mount a volume, or no longer. Fences the node's sessions that lose their right. Answer:
     /// `Fenced` if the publication is removed or read-only, and otherwise `Done`.
     PublishVolume {
-        /// The volume.
         volume: VolumeId,
         /// The node, as in [`crate::credential::Scope::Node`].
         node: String,
@@ -396,12 +352,7 @@ pub enum Request {
         if_label: Option<(String, String)>,
     },
     /// Records which built-in credential renews a session of feature level 1. Sent by shard 1's leader. Answer: `Done`.
-    BindSession {
-        /// The session.
-        session: SessionId,
-        /// The credential.
-        credential: CredentialId,
-    },
+    BindSession { session: SessionId, credential: CredentialId },
     // ---- protocol level 2, either shard ----
     /// A request about snapshots, clones or rollbacks.
     Snapshot(Box<crate::snapshot::SnapshotRequest>),
@@ -416,9 +367,7 @@ pub enum Request {
     Schedule(Box<crate::scheduler::ScheduleRequest>),
     /// `CreateVolume` with a number of replicas. Answer: `Volume`.
     CreateReplicated {
-        /// Its name.
         name: String,
-        /// Its limits.
         limits: Limits,
         /// Its default open policy.
         open: OpenPolicy,
@@ -441,9 +390,7 @@ pub enum Request {
     AddToShard(Box<crate::shards::NewServer>),
     /// `CreateVolume` in a pool. Answer: `Volume`.
     CreateInPool {
-        /// Its name.
         name: String,
-        /// Its limits.
         limits: Limits,
         /// Its default open policy.
         open: OpenPolicy,
@@ -501,7 +448,6 @@ pub fn create_volume(name: String, limits: Limits, open: OpenPolicy, labels: Lab
 /// A storage node's heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
-    /// The node.
     pub node: NodeId,
     /// `HOST:PORT` of its data transport.
     pub address: String,
@@ -509,7 +455,6 @@ pub struct Heartbeat {
     pub labels: Vec<(String, String)>,
     /// Its process id, for administrators.
     pub pid: u32,
-    /// Its disks.
     pub disks: Vec<DiskState>,
     /// The node has this map version. Every operation of the sessions that this map ends is settled or has been handed
     /// to a newer view.
@@ -523,7 +468,6 @@ pub struct Heartbeat {
 /// A disk's state within a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskState {
-    /// The disk.
     pub id: DiskId,
     /// Its current incarnation.
     pub incarnation: Incarnation,
@@ -586,13 +530,10 @@ pub enum Event {
 /// The result of a successful request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// Done.
     Done,
     /// The session is open.
     SessionOpened {
-        /// Its id.
         session: SessionId,
-        /// The volume.
         volume: VolumeRecord,
         /// `map_min` of its data requests.
         map_min: MapVersion,
@@ -602,7 +543,6 @@ pub enum Response {
         /// The map version that contains the fence.
         version: MapVersion,
     },
-    /// The map.
     Map(MapUpdate),
     /// Acknowledges a heartbeat.
     Heard {
@@ -613,16 +553,12 @@ pub enum Response {
     },
     /// The view as it is now, whether or not it was changed.
     View {
-        /// The group.
         group: GroupId,
-        /// The view.
         view: crate::map::View,
         /// The map version that holds it.
         version: MapVersion,
     },
-    /// A volume.
     Volume(VolumeRecord),
-    /// Volumes.
     Volumes(Vec<VolumeRecord>),
     /// Volumes with their labels.
     VolumeFacts(Vec<VolumeFacts>),
@@ -682,13 +618,10 @@ pub enum Response {
     Deleted(crate::deletion::DeletedPage),
     /// The map, and the credentials as of its version.
     MapV2(MapUpdate, Box<MapAccess>),
-    /// Credentials.
     Credentials(Vec<Credential>),
-    /// Snapshots.
     Snapshots(Vec<crate::snapshot::Snapshot>),
     /// The result of a survey. `None` while it runs.
     Held(Option<crate::family::Held>),
-    /// The versions of inodes.
     InodeVersions(crate::admin::InodeVersions),
 
     /// The answer to a request about schedules.
@@ -744,10 +677,7 @@ pub enum MetadataError {
     },
     /// A greater generation of the same instance is attached.
     #[error("superseded by generation {}", .by.0)]
-    Superseded {
-        /// That generation.
-        by: InstanceGeneration,
-    },
+    Superseded { by: InstanceGeneration },
     /// No such volume.
     #[error("no volume {name:?}")]
     NoVolume {
@@ -756,10 +686,7 @@ pub enum MetadataError {
     },
     /// A volume of that name exists.
     #[error("a volume {name:?} exists")]
-    VolumeExists {
-        /// The name.
-        name: String,
-    },
+    VolumeExists { name: String },
     /// Bad volume name or other argument.
     #[error("{reason}")]
     Invalid {

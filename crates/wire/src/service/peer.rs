@@ -21,7 +21,6 @@ pub enum PeerMessage {
     /// lost its votes and acknowledgements, and its peers detect that by the new incarnation. 0 means unknown in
     /// `to_incarnation` and unstated in `from_incarnation`.
     Raft {
-        /// The shard.
         shard: ShardId,
         /// The incarnation of the sender's log.
         from_incarnation: u64,
@@ -46,14 +45,12 @@ pub enum PeerMessage {
     Forwarded {
         /// As in the request.
         id: u64,
-        /// The answer.
         answer: Answer,
     },
     /// A part of a snapshot for a server whose log is too far behind.
     Snapshot(SnapshotPart),
     /// Answer to [`PeerMessage::Snapshot`].
     SnapshotSeen {
-        /// The shard.
         shard: ShardId,
         /// The transfer's number.
         transfer: u64,
@@ -85,7 +82,6 @@ pub enum PeerMessage {
 /// Some rows of a snapshot. The receiver accepts parts only in order, and the sender resends unacknowledged ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotPart {
-    /// The shard.
     pub shard: ShardId,
     /// Number of the transfer, unique for its sender's term.
     pub transfer: u64,

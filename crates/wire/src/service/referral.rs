@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 /// The payload of an answer that names another server as the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Referral {
-    /// That server.
     pub leader: ServerId,
     /// Its `HOST:PORT`.
     pub address: String,

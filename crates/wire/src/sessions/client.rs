@@ -10,11 +10,9 @@ pub struct ClientRecord {
     pub host: String,
     /// Process id of the mount.
     pub pid: u32,
-    /// The mount point.
     pub mount_point: String,
     /// The orchestrator's name for the mount's user, such as a container. Empty if there is none.
     pub instance: String,
-    /// Generation of that instance.
     pub instance_generation: InstanceGeneration,
     /// The session keeps the volume lease until it ends. It never shares the volume with another session.
     pub exclusive: bool,

@@ -49,7 +49,6 @@ pub enum Wanted {
     Delegation,
     /// A size reservation.
     EndOfFile,
-    /// A lock.
     Lock,
     /// To open a file.
     Open,

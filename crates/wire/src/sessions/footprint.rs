@@ -99,7 +99,6 @@ pub struct SharedDirectory {
 pub struct LockName {
     /// Its directory.
     pub parent: InodeId,
-    /// The name.
     pub name: FileName,
     /// What it named.
     pub inode: InodeId,

@@ -48,7 +48,6 @@ pub enum Intent {
     Open(Access),
     /// Run it.
     Execute,
-    /// Lock it.
     Lock,
     // ---- feature level 6 ----
     /// Give these pages to its kernel.

@@ -97,7 +97,6 @@ impl Rights {
 pub enum Scope {
     /// The volume, with all its inodes.
     Volume,
-    /// One inode.
     Inode(InodeId),
 }
 
@@ -168,7 +167,6 @@ pub struct Reservation {
 pub enum FileUse {
     /// It reads, and its kernel keeps the pages. That takes nothing from the file's other holders.
     Read,
-    /// It appends.
     Append,
     /// It changes any bytes. Such a call returns once it is committed.
     Change,
@@ -229,12 +227,7 @@ pub struct ReadRecall {
 pub enum Recalled {
     /// One entry of a directory, the directory's attributes, and the knowledge that its cached listing is complete. Its
     /// other entries stay cached.
-    Entry {
-        /// The directory.
-        directory: InodeId,
-        /// The name in it.
-        name: FileName,
-    },
+    Entry { directory: InodeId, name: FileName },
     /// Everything cached about an inode.
     Inode(InodeId),
     /// Everything cached about the volume, because the session has exceeded its limit.

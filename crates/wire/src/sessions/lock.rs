@@ -32,7 +32,6 @@ pub enum LockKind {
 /// A request to take, test or release a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Lock {
-    /// The lock space.
     pub space: LockSpace,
     /// The owner within the session.
     pub owner: u64,

@@ -39,7 +39,6 @@ pub struct ChunkRequest {
     /// In a request of the metadata service about a [`crate::family::Family`]: for a purge, the layer in which the file
     /// was deleted; otherwise a layer on the branch of the volume that is meant. A session's layer is in the map.
     pub snapshot: SnapshotNumber,
-    /// The group.
     pub group: GroupId,
     /// Epoch of the view that the client knows.
     pub epoch: Epoch,
@@ -88,7 +87,6 @@ pub enum Tracking {
 pub enum ChunkOp {
     /// Writes the payload at `offset`. The range lies within the chunk. Answer: `Done`.
     Write {
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte within the chunk.
         offset: u32,
@@ -97,7 +95,6 @@ pub enum ChunkOp {
     },
     /// Makes a range read as zeros; bytes beyond the chunk's length stay absent. Answer: `Done`.
     Zero {
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte within the chunk.
         offset: u32,
@@ -106,30 +103,22 @@ pub enum ChunkOp {
     },
     /// Removes bytes at or above `length`. Answer: `Done`.
     Cut {
-        /// Which chunk.
         chunk: ChunkKey,
         /// The chunk's maximum length afterwards.
         length: u32,
     },
     /// Deletes every chunk of one generation of an inode, at or above an index, that this group holds. Answer: `Done`.
     Delete {
-        /// Volume.
         volume: VolumeId,
-        /// Inode.
         inode: InodeId,
-        /// Generation.
         generation: Generation,
         /// The first chunk index to delete.
         from: ChunkIndex,
     },
     /// Deletes every chunk of a volume that this group holds. Answer: `Done`.
-    DeleteVolume {
-        /// Volume.
-        volume: VolumeId,
-    },
+    DeleteVolume { volume: VolumeId },
     /// Reads a range of a chunk. Answer: `Data`.
     Read {
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte within the chunk.
         offset: u32,
@@ -138,29 +127,22 @@ pub enum ChunkOp {
     },
     /// Asks whether a contended change of this session was applied after the chunk's last cut. Answer: `Made`.
     Made {
-        /// Which chunk.
         chunk: ChunkKey,
         /// The change's sequence number.
         sequence: Sequence,
     },
     /// Finds this group's highest chunk of an inode's generation, at or above an index. Answer: `Highest`.
     Highest {
-        /// Volume.
         volume: VolumeId,
-        /// Inode.
         inode: InodeId,
-        /// Generation.
         generation: Generation,
         /// The first chunk index to consider.
         from: ChunkIndex,
     },
     /// Lists the written ranges of an inode's generation in this group's chunks. Answer: `Allocated`.
     Allocated {
-        /// Volume.
         volume: VolumeId,
-        /// Inode.
         inode: InodeId,
-        /// Generation.
         generation: Generation,
         /// The first chunk index to consider.
         from: ChunkIndex,
@@ -170,11 +152,8 @@ pub enum ChunkOp {
     /// Asks for the offset up to which a session made a file durable under the volume lease. Only this group's chunks
     /// at or above an index are consulted. Answer: `End`.
     End {
-        /// Volume.
         volume: VolumeId,
-        /// Inode.
         inode: InodeId,
-        /// Generation.
         generation: Generation,
         /// The first chunk index to consider.
         from: ChunkIndex,
@@ -184,7 +163,6 @@ pub enum ChunkOp {
     // ---- feature level 2 ----
     /// Preallocates disk space for a range, so that a full pool does not refuse writes to it. Answer: `Done`.
     Allocate {
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte within the chunk.
         offset: u32,
@@ -231,7 +209,6 @@ pub enum ChunkOp {
     },
     /// Writes several ranges in one atomic step. See [`crate::patch`]. Answer: `Done`.
     Patch {
-        /// Which chunk.
         chunk: ChunkKey,
         /// The ranges, in the order of their bytes in the payload.
         runs: Vec<CopyRun>,
@@ -240,11 +217,8 @@ pub enum ChunkOp {
     /// Asks for a session's last [tracked](Tracking) change of this group's chunks of a file. The answer is final once the
     /// session is fenced. Answer: `LastChange`.
     LastChange {
-        /// Volume.
         volume: VolumeId,
-        /// Inode.
         inode: InodeId,
-        /// Generation.
         generation: Generation,
         /// The first chunk index to consider.
         from: ChunkIndex,
@@ -265,7 +239,6 @@ pub enum ChunkOp {
     },
     /// A `Read` by a mount with a disk cache. Answer: `Unchanged` if the chunk has this stamp, and otherwise `Stamped`.
     ReadUnless {
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte within the chunk.
         offset: u32,
@@ -401,7 +374,6 @@ pub enum ChunkAnswer {
     /// The written ranges: sorted, disjoint, and in whole blocks clipped to each chunk's length. Within this group's
     /// chunks, the gaps between them read as zeros.
     Allocated {
-        /// The ranges.
         ranges: Vec<ByteRange>,
         /// The answer covers the group's chunks up to this index, which is at least the first one requested.
         through: ChunkIndex,
@@ -438,7 +410,6 @@ pub enum ChunkAnswer {
     Stamped {
         /// Checksums of the payload's pieces.
         sums: Vec<u32>,
-        /// The chunk's stamp.
         stamp: Stamp,
     },
     /// The chunk has the stamp of the `ReadUnless`. There is no payload.

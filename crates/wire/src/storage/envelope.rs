@@ -48,7 +48,6 @@ pub struct ChunkEnvelope {
 /// A request in an envelope, with what its own frame would have said.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enclosed {
-    /// The request.
     pub request: ChunkRequest,
     payload_bytes: u32,
     trace: (u128, u64),

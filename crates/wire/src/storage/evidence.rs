@@ -22,7 +22,6 @@ pub struct IncarnationRecord {
 /// The evidence of one disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskEvidence {
-    /// The disk.
     pub disk: DiskId,
     /// Earlier incarnations of this directory, ascending: the recent ones, and any that the node's map still names.
     pub earlier: Vec<IncarnationRecord>,

@@ -28,7 +28,6 @@ use serde::{Deserialize, Serialize};
 /// A message from one member of a group to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupMessage {
-    /// The group.
     pub group: GroupId,
     /// The epoch of the sender's view. A receiver in another epoch ignores everything but `map`.
     pub epoch: Epoch,
@@ -77,7 +76,6 @@ pub enum GroupBody {
     Stale,
     /// The next item of the stream. A write's data is the payload.
     Operation {
-        /// Which stream.
         stream: u64,
         /// Position in it, from 1.
         position: u64,
@@ -85,19 +83,16 @@ pub enum GroupBody {
         number: OpNumber,
         /// The change's origin.
         origin: Origin,
-        /// The change.
         change: GroupChange,
     },
     /// Carries `settled` while there are no new operations, and requests a `Persisted`.
     Idle {
-        /// Which stream.
         stream: u64,
         /// The last position sent.
         position: u64,
     },
     /// To the primary: the member's progress in the stream.
     Persisted {
-        /// Which stream.
         stream: u64,
         /// All positions up to this one are durable on the member.
         durable: u64,
@@ -162,7 +157,6 @@ pub enum GroupBody {
     Fetch {
         /// The request's id.
         id: u64,
-        /// Which chunk.
         chunk: ChunkKey,
         /// At most [`FETCH_BLOCKS_MAX`].
         blocks: Vec<u32>,
@@ -209,7 +203,6 @@ pub enum GroupBody {
     // ---- feature level 6 ----
     /// A `Persisted` with `low`, from a member whose reserve still takes the writes that mounts have acknowledged.
     PersistedLow {
-        /// Which stream.
         stream: u64,
         /// All positions up to this one are durable on the member.
         durable: u64,
@@ -233,7 +226,6 @@ pub const CHECK_CHUNKS_MAX: usize = 16;
 /// The result of reading a whole chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckedChunk {
-    /// The chunk.
     pub chunk: ChunkKey,
     /// Its length in bytes.
     pub length: u32,
@@ -282,7 +274,6 @@ pub const COMPARE_CHUNKS_MAX: usize = 64;
 /// A summary of the primary's replica of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkDigest {
-    /// The chunk.
     pub chunk: ChunkKey,
     /// Its length in bytes.
     pub length: u32,
@@ -293,7 +284,6 @@ pub struct ChunkDigest {
 /// The member's replica of a chunk that differs from the primary's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
-    /// The chunk.
     pub chunk: ChunkKey,
     /// Its length in bytes; 0 if it is absent.
     pub length: u32,
@@ -307,7 +297,6 @@ pub struct Difference {
 /// A chunk's record of one session: its last [tracked](Tracking) change, or the file end that it wrote under the volume lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contender {
-    /// The session.
     pub session: SessionId,
     /// Its last tracked change; 0 if it has made none.
     pub last: Sequence,
@@ -339,7 +328,6 @@ pub struct SharedBlocks {
 pub enum GroupChange {
     /// Writes the payload at an offset.
     Write {
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte within the chunk.
         offset: u32,
@@ -348,7 +336,6 @@ pub enum GroupChange {
     },
     /// Makes a range read as zeros.
     Zero {
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte.
         offset: u32,
@@ -357,37 +344,28 @@ pub enum GroupChange {
     },
     /// Removes the bytes at or above `length`.
     Cut {
-        /// Which chunk.
         chunk: ChunkKey,
         /// The chunk's maximum length afterwards.
         length: u32,
     },
     /// Deletes a generation's chunks at or above an index.
     Delete {
-        /// Volume.
         volume: VolumeId,
-        /// Inode.
         inode: InodeId,
-        /// Generation.
         generation: Generation,
         /// The first chunk index to delete.
         from: ChunkIndex,
     },
-    /// Deletes one chunk.
     DeleteChunk {
-        /// The chunk.
         chunk: ChunkKey,
     },
     /// Deletes all chunks of a volume.
     DeleteVolume {
-        /// The volume.
         volume: VolumeId,
     },
     /// Atomically makes one member's replica equal to the sender's, in data and contenders. The payload holds the runs.
     Copy {
-        /// Which chunk.
         chunk: ChunkKey,
-        /// Its length.
         length: u32,
         /// The differing ranges below the length, sorted and disjoint.
         runs: Vec<CopyRun>,
@@ -410,7 +388,6 @@ pub enum GroupChange {
     Replace {
         /// Which version.
         chunk: ChunkKey,
-        /// Its length.
         length: u32,
         /// The blocks that it shares with an older version.
         shared: Option<SharedBlocks>,
@@ -421,7 +398,6 @@ pub enum GroupChange {
     },
     /// Adds the blocks that a range touches to a chunk's reservation.
     Allocate {
-        /// Which chunk.
         chunk: ChunkKey,
         /// First byte.
         offset: u32,
@@ -430,7 +406,6 @@ pub enum GroupChange {
     },
     /// Makes one member's reservation equal to the sender's.
     Reserve {
-        /// Which chunk.
         chunk: ChunkKey,
         /// Ranges of block numbers, sorted and apart.
         blocks: Vec<std::ops::Range<u32>>,
@@ -438,7 +413,6 @@ pub enum GroupChange {
     // ---- feature level 3 ----
     /// Like `Cut`, within a block that no member can supply. That block stays unreadable.
     CutLost {
-        /// Which chunk.
         chunk: ChunkKey,
         /// The chunk's maximum length afterwards.
         length: u32,
@@ -453,7 +427,6 @@ pub enum GroupChange {
     },
     /// Writes several ranges in one atomic step. See [`crate::patch`].
     Patch {
-        /// Which chunk.
         chunk: ChunkKey,
         /// The ranges, in the order of their bytes in the payload.
         runs: Vec<CopyRun>,

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 /// One version of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredVersion {
-    /// Its key.
     pub chunk: ChunkKey,
     /// The offset just past its last written byte.
     pub length: u32,

@@ -6,9 +6,7 @@ use serde::{Deserialize, Serialize};
 /// An inclusive range of chunk keys in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeyRange {
-    /// The first key.
     pub first: ChunkKey,
-    /// The last key.
     pub last: ChunkKey,
 }
 

@@ -105,7 +105,6 @@ impl Extension for KeptReplicas {
 /// What a disk can supply of one version of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IntactVersion {
-    /// The version's layer.
     pub layer: SnapshotNumber,
     /// The last operation that changed it on this disk.
     pub number: OpNumber,

@@ -81,14 +81,12 @@ pub const ZONE_LABEL: &str = "zone";
 /// A storage node as the cluster knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// The node.
     pub id: NodeId,
     /// `HOST:PORT` of the data transport.
     pub address: String,
     /// Failure domains from the widest to the narrowest, for instance `("rack", "r1")`, [`KERNEL_LABEL`],
     /// [`ENCRYPTED_LABEL`], and the [pools of its disks](crate::pools).
     pub labels: Vec<(String, String)>,
-    /// Its disks.
     pub disks: Vec<DiskRecord>,
     /// False while the leader counts it as silent.
     pub alive: bool,
@@ -153,7 +151,6 @@ pub struct ClusterMap {
     pub replicas: u32,
     /// The default set's writes wait if fewer members are in sync. Half the replicas, rounded down, plus one.
     pub min_in_sync: u32,
-    /// Nodes by id.
     pub nodes: BTreeMap<NodeId, NodeRecord>,
     /// The default set's views by group; [`Self::groups`] has those of all sets. The length is a power of two. Empty
     /// until enough nodes have registered.
@@ -467,7 +464,6 @@ pub struct MapDelta {
     pub homes: Vec<(GroupId, Vec<(NodeId, DiskId)>)>,
     /// Sessions opened and still alive at `to`.
     pub sessions_opened: Vec<(SessionId, SessionGrant)>,
-    /// Sessions ended.
     pub sessions_ended: Vec<SessionId>,
     /// The highest session id assigned by `to`.
     pub session_newest: SessionId,

@@ -52,7 +52,6 @@ pub fn is_shown(snapshot: &Snapshot) -> bool {
 /// A snapshot as a mount sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShownSnapshot {
-    /// Its id.
     pub id: VolumeId,
     /// Its name, which no other in the listing has.
     pub name: String,

@@ -96,9 +96,7 @@ pub enum Activity {
 /// A move that has begun.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {
-    /// The volume.
     pub volume: VolumeRecord,
-    /// Its copy.
     pub copy: VolumeRecord,
     /// The mover's latest attempt. Later ones have greater numbers.
     pub attempt: u64,
@@ -158,7 +156,6 @@ pub enum MoveRequest {
     /// Begins a move, or the next attempt of one. Answer: `Moves` of one; of none if the volume is there already; or
     /// `VolumeFacts` if its labels have another version.
     Begin {
-        /// The volume.
         volume: VolumeId,
         /// The version of its labels. A new attempt raises it, so a late duplicate does nothing.
         labels_version: u64,
@@ -167,18 +164,13 @@ pub enum MoveRequest {
         /// A random number, by which a retry finds the same attempt.
         nonce: u128,
     },
-    /// Changes a move.
     Change {
-        /// Its volume.
         volume: VolumeId,
         /// The change, which states the answer.
         change: MoveChange,
     },
     /// Lists each instance's lowest admitted generation. Answer: `Generations`.
-    Generations {
-        /// The volume.
-        volume: VolumeId,
-    },
+    Generations { volume: VolumeId },
 }
 
 /// Instances, each with its lowest admitted generation.

@@ -111,11 +111,8 @@ pub fn split_name(full: &str) -> Option<(&str, &str)> {
 /// A snapshot that is asked for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewSnapshot {
-    /// The volume.
     pub volume: VolumeId,
-    /// The snapshot's name.
     pub name: String,
-    /// Its labels.
     pub labels: Labels,
     /// A random number, by which a retry finds the same snapshot.
     pub nonce: u128,
@@ -150,7 +147,6 @@ impl NewSnapshot {
 /// Snapshots that are asked for together. The cluster takes all or none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewGroup {
-    /// The volumes.
     pub volumes: Vec<VolumeId>,
     /// The name of each snapshot.
     pub name: String,
@@ -227,7 +223,6 @@ pub struct Membership<'a> {
 /// Asks shard 0 to end a volume's layer, while its writers are paused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seal {
-    /// The snapshot.
     pub new: NewSnapshot,
     /// The number of the pause. Unique across leaders.
     pub pause: u64,
@@ -253,28 +248,21 @@ pub enum SnapshotRequest {
         after: VolumeId,
     },
     /// Deletes a snapshot that is not mounted. Idempotent. Answer: `Done`.
-    Delete {
-        /// The snapshot.
-        snapshot: VolumeId,
-    },
+    Delete { snapshot: VolumeId },
     /// Creates a volume with the contents of a snapshot. Answer: `Volume`, also for a retry.
     Clone {
-        /// The snapshot.
         snapshot: VolumeId,
         /// The new volume's name.
         name: String,
-        /// Its limits.
         limits: Limits,
         /// Its default open policy.
         open: OpenPolicy,
-        /// Its labels.
         labels: Labels,
         /// A random number, by which a retry finds the same volume.
         nonce: u128,
     },
     /// Gives an unmounted volume the contents of one of its snapshots. Answer: `Done`, also for a retry.
     Rollback {
-        /// The snapshot.
         snapshot: VolumeId,
         /// The version of the volume's labels. A rollback raises it, so a late duplicate does nothing.
         labels_version: u64,
@@ -283,7 +271,6 @@ pub enum SnapshotRequest {
     },
     /// Asks for the space that each member of a family alone holds. Answer: `Held`.
     Measure {
-        /// The family.
         family: VolumeId,
         /// The figures must come from a survey that began at most this long ago. If there is none, one is started.
         age_ms_max: u64,

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 pub struct VolumeRecord {
     /// Its id, never reused.
     pub id: VolumeId,
-    /// Its name.
     pub name: String,
     /// Number of groups its chunks are spread over, fixed at creation.
     pub groups: u32,
@@ -43,12 +42,10 @@ impl VolumeRecord {
         SetId::of(self.family()).replicas()
     }
 
-    /// Its pool.
     pub fn pool(&self) -> PoolId {
         SetId::of(self.family()).pool()
     }
 
-    /// Its limits.
     pub fn limits(&self) -> Limits {
         Limits { bytes: self.bytes_max, inodes: self.inodes_max }
     }
@@ -118,11 +115,9 @@ pub fn check_new_volume_name(name: &str) -> Result<(), String> {
 /// A volume with its labels.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeFacts {
-    /// The volume.
     pub record: VolumeRecord,
     /// The number of changes to its labels.
     pub labels_version: u64,
-    /// Its labels.
     pub labels: Labels,
 }
 

@@ -118,7 +118,6 @@ impl Cluster {
         tables.iter().sum::<u64>() + self.node_visits.count()
     }
 
-    /// Version of the map.
     pub(crate) fn version(&self) -> MapVersion {
         self.settings.version
     }

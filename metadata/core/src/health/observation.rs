@@ -52,7 +52,6 @@ pub struct Observation {
     pub directories: Vec<Directories>,
     /// The default pool's space.
     pub pool: Option<PoolSpace>,
-    /// The pools.
     pub pools: Pools,
     /// The disks that name another pool than they are in.
     pub pool_changes: Vec<PoolChange>,
@@ -86,7 +85,6 @@ pub struct Observation {
     pub crowded: BTreeMap<String, u32>,
     /// Whether a shard refuses growth, because too few of its servers have space.
     pub metadata_full: bool,
-    /// The volumes.
     pub volumes: Vec<VolumeUse>,
     /// The deleted volumes that are not purged yet.
     pub deleted: DeletedUse,
@@ -163,7 +161,6 @@ impl Observation {
 /// A disk that names another pool than it is in.
 #[derive(Clone, Debug)]
 pub struct PoolChange {
-    /// The disk.
     pub disk: (NodeId, DiskId),
     /// The pool that it is in.
     pub from: String,

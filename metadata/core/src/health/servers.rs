@@ -21,7 +21,6 @@ pub const OR_RESTORE: &str =
 /// A metadata server as a caller finds it.
 #[derive(Clone, Debug)]
 pub struct Probe {
-    /// The server.
     pub record: ServerRecord,
     /// The shard of volumes that it holds, as far as the caller knows.
     pub shard: ShardId,

@@ -8,7 +8,6 @@ pub(crate) type Token = u64;
 /// What became of a command.
 #[derive(Clone, Debug)]
 pub(crate) enum Outcome {
-    /// Applied.
     Applied(Box<Output>),
     /// A temporary conflict blocked the command when it was applied, so nothing changed.
     Wait,

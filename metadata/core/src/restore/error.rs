@@ -33,10 +33,7 @@ pub enum RestoreError {
         "metadata server {} had left the cluster when the backup was made: restore with another server's \
          configuration", .id.0
     )]
-    Gone {
-        /// The server.
-        id: ServerId,
-    },
+    Gone { id: ServerId },
     /// The storage nodes' maps show that the server was removed after the backup.
     #[error(
         "metadata server {number} is not among the servers that storage nodes have seen since the backup ({listed}): \
@@ -45,7 +42,6 @@ pub enum RestoreError {
         number = .id.0
     )]
     Removed {
-        /// The server.
         id: ServerId,
         /// The servers that the newest map lists.
         listed: String,

@@ -113,7 +113,6 @@ impl Default for Survey {
 /// The servers and nodes at the time of the backup, to be queried before the restore.
 #[derive(Clone, Debug, Default)]
 pub struct Before {
-    /// The map's version.
     pub version: MapVersion,
     /// Storage nodes, and where each listens.
     pub storage: BTreeMap<NodeId, String>,

@@ -31,7 +31,6 @@ pub(crate) const POOL_NAMES: u8 = 0x2f;
 /// Cluster-wide settings and counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SettingsRow {
-    /// Version of the map.
     pub(crate) version: MapVersion,
     pub(crate) feature_level: u32,
     pub(crate) replicas: u32,
@@ -116,7 +115,6 @@ pub(crate) struct LiveRow {
     pub(crate) client: ClientRecord,
     /// Chosen by the client, so that a retry of its request finds this session.
     pub(crate) nonce: u128,
-    /// The map version that opened it.
     pub(crate) opened: MapVersion,
     /// When it was opened.
     pub(crate) since: Timestamp,

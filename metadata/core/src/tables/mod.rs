@@ -152,7 +152,6 @@ pub(crate) trait Row: Serialize + DeserializeOwned {
     /// Version written by this build; older ones are converted in `decode` when there are any.
     const VERSION: u8 = 1;
 
-    /// Encodes the row.
     fn encode(&self) -> Bytes {
         encode(Self::VERSION, self)
     }

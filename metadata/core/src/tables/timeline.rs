@@ -43,7 +43,6 @@ pub(crate) fn key() -> Vec<u8> {
 pub(crate) struct TermRow {
     /// The time of the first.
     pub(crate) began: Timestamp,
-    /// The index of the last.
     pub(crate) last: LogIndex,
 }
 

@@ -43,7 +43,6 @@ impl EndWaits {
         self.held_reads.push((waiter, session, inode));
     }
 
-    /// The waiting mutations.
     pub(super) fn waiting_mutations(&self) -> impl Iterator<Item = MutationId> + '_ {
         self.held.iter().map(|held| held.request.key())
     }

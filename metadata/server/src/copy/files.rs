@@ -31,7 +31,6 @@ impl CopyDirectory {
         Self(store.join(directory_of(shard)))
     }
 
-    /// Its path.
     pub fn path(&self) -> &Path {
         &self.0
     }

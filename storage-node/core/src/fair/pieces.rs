@@ -18,7 +18,6 @@ use holdfast_types::limits::BLOCK_BYTES;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pieces {
     numbered_bytes: usize,
-    /// The count of the last piece.
     last: OpCount,
 }
 

@@ -70,7 +70,6 @@ pub(crate) enum Role {
     Outside,
     /// In the view, under another primary.
     Member(Box<Member>),
-    /// The primary.
     Primary(Box<Primary>),
     /// The disk failed. The group sends no more messages.
     Failed,

@@ -52,7 +52,6 @@ pub(crate) struct Node {
     requests: BTreeMap<u64, (usize, u64)>,
     /// The completion time of the last command, so that a disk works in order.
     busy_until: u64,
-    /// The disk hangs.
     pub(crate) disk_hangs: bool,
     /// Milliseconds that each command takes longer than elsewhere.
     pub(crate) disk_lags: u64,

@@ -63,7 +63,6 @@ pub(crate) struct Extent {
     pub at: u32,
     /// How many.
     pub blocks: u32,
-    /// Which extent file.
     pub file: u32,
     /// First block within the file.
     pub start: u32,

@@ -47,7 +47,6 @@ impl DeletedVolumes {
         Ok(all)
     }
 
-    /// The volumes.
     pub(crate) fn rows(&self) -> &BTreeMap<VolumeId, DeletedRow> {
         &self.rows
     }

@@ -33,7 +33,6 @@ pub(crate) enum Decision {
     LogTakings(Vec<Taking>),
     /// Run a query again, and answer it.
     Answer(Waiter, SessionId, Query),
-    /// Refuse a query.
     RefuseQuery(Waiter, MetadataError),
     /// Answer the pending renewals of these sessions, which delivers their recalls.
     WakeRenewals(Vec<SessionId>),
