@@ -34,7 +34,7 @@ impl World {
         let node = "a".to_owned();
         let file = cluster(folder, &self.authority);
         let volumes = Volumes::new(self.cluster.clone(), DRIVER);
-        let kept = Kept::new(&folder.join(state), &folder.join("run"), file.clone(), &node);
+        let kept = KeptDirectories::new(&folder.join(state), &folder.join("run"), file.clone(), &node);
         let (written, _) = watch::channel(false);
         register(volumes.clone(), node.clone(), kept.clone(), written).await.expect("written down");
         NodeService {

@@ -26,7 +26,7 @@ fn running(pods: Vec<Pod>) -> NodeState {
 
 /// Makes the smallest change that the first step can make: all that a controller does before it crashes. Returns
 /// whether there was a step.
-fn advance(verdict: Verdict, node: &mut NodeState) -> bool {
+fn advance(verdict: NodeVerdict, node: &mut NodeState) -> bool {
     let Some(step) = next_steps(verdict, node).into_iter().next() else { return false };
     match step {
         Step::Taint(record) => (node.tainted, node.record) = (true, Some(record)),
@@ -53,7 +53,7 @@ fn advance(verdict: Verdict, node: &mut NodeState) -> bool {
     true
 }
 
-fn settle(verdict: Verdict, node: &mut NodeState) -> usize {
+fn settle(verdict: NodeVerdict, node: &mut NodeState) -> usize {
     (0..100).find(|_| !advance(verdict, node)).expect("the steps come to an end")
 }
 
@@ -65,7 +65,7 @@ fn two_pods() -> NodeState {
 fn interruptions() -> impl Iterator<Item = NodeState> {
     let next = |node: &NodeState| {
         let mut node = node.clone();
-        advance(Verdict::Lost, &mut node).then_some(node)
+        advance(NodeVerdict::Lost, &mut node).then_some(node)
     };
     std::iter::successors(Some(two_pods()), next)
 }
@@ -73,21 +73,21 @@ fn interruptions() -> impl Iterator<Item = NodeState> {
 #[test]
 fn a_lost_node_is_emptied_and_gets_its_taint_removed_when_it_returns() {
     let mut node = two_pods();
-    settle(Verdict::Lost, &mut node);
+    settle(NodeVerdict::Lost, &mut node);
     assert!(node.tainted && node.pods.is_empty() && node.attached.is_empty() && node.in_use.is_empty(), "{node:?}");
-    assert_eq!(settle(Verdict::Working, &mut node), 0);
-    settle(Verdict::Alive, &mut node);
+    assert_eq!(settle(NodeVerdict::Working, &mut node), 0);
+    settle(NodeVerdict::Alive, &mut node);
     assert_eq!(node, NodeState::default());
 }
 
 #[test]
 fn nothing_happens_to_a_node_that_is_not_lost_or_while_the_controller_is_in_doubt() {
-    for verdict in [Verdict::Alive, Verdict::Working] {
+    for verdict in [NodeVerdict::Alive, NodeVerdict::Working] {
         assert_eq!(next_steps(verdict, &two_pods()), []);
     }
     for node in interruptions() {
-        assert_eq!(next_steps(Verdict::Unknown, &node), []);
-        assert_eq!(next_steps(Verdict::LostAmongMany, &node), []);
+        assert_eq!(next_steps(NodeVerdict::Unknown, &node), []);
+        assert_eq!(next_steps(NodeVerdict::LostAmongMany, &node), []);
     }
 }
 
@@ -96,7 +96,7 @@ fn an_attachment_that_appears_during_a_failover_is_fenced_too() {
     for mut node in interruptions().filter(|node| node.in_use.contains("data")) {
         node.attached.insert("data".into(), 3);
         node.ending.remove("data");
-        settle(Verdict::Lost, &mut node);
+        settle(NodeVerdict::Lost, &mut node);
         assert!(node.pods.is_empty() && node.attached.is_empty() && node.in_use.is_empty(), "{node:?}");
     }
 }
@@ -110,7 +110,7 @@ fn a_node_that_returns_midway_keeps_exactly_the_pods_whose_mounts_work() {
         if reattached {
             node.attached.entry("data".into()).or_insert(3);
         }
-        settle(Verdict::Alive, &mut node);
+        settle(NodeVerdict::Alive, &mut node);
         assert_eq!((&node.pods, node.tainted), (&intact, false), "from {before:?}");
         assert!(intact.iter().flat_map(|pod| &pod.volumes).all(|volume| node.attached[volume] == 1));
     }
@@ -119,10 +119,10 @@ fn a_node_that_returns_midway_keeps_exactly_the_pods_whose_mounts_work() {
 #[test]
 fn a_record_whose_taint_was_removed_by_hand_harms_no_later_pod() {
     let mut node = NodeState { record: Some([("data".into(), 0)].into()), ..two_pods() };
-    assert_eq!(next_steps(Verdict::Alive, &node), [Step::Untaint]);
-    assert_eq!(next_steps(Verdict::Working, &node), []);
-    assert_eq!(next_steps(Verdict::Lost, &node), [Step::Taint(node.attached.clone())]);
-    settle(Verdict::Alive, &mut node);
+    assert_eq!(next_steps(NodeVerdict::Alive, &node), [Step::Untaint]);
+    assert_eq!(next_steps(NodeVerdict::Working, &node), []);
+    assert_eq!(next_steps(NodeVerdict::Lost, &node), [Step::Taint(node.attached.clone())]);
+    settle(NodeVerdict::Alive, &mut node);
     assert_eq!(node, two_pods());
 }
 
@@ -132,7 +132,7 @@ fn a_pod_that_stays_keeps_its_volumes_and_the_pods_that_share_them() {
     let mut node = running(vec![pod("far", &["b", "c"]), pod("near", &["a", "b"]), bare, pod("free", &["d"])]);
     let left: Vec<&str> = left_behind(&node.pods).map(|(pod, _)| pod.name.as_str()).collect();
     assert_eq!(left, ["far", "near", "bare"]);
-    settle(Verdict::Lost, &mut node);
+    settle(NodeVerdict::Lost, &mut node);
     assert_eq!((node.pods.len(), &node.in_use), (3, &set(&["a", "b", "c"])));
     assert!(node.attached.keys().eq(&node.in_use) && node.ending.is_empty());
 }
@@ -140,6 +140,6 @@ fn a_pod_that_stays_keeps_its_volumes_and_the_pods_that_share_them() {
 #[test]
 fn a_volume_whose_pod_is_gone_already_is_fenced_and_released() {
     let mut node = NodeState { pods: Vec::new(), ..two_pods() };
-    settle(Verdict::Lost, &mut node);
+    settle(NodeVerdict::Lost, &mut node);
     assert!(node.attached.is_empty() && node.in_use.is_empty(), "{node:?}");
 }

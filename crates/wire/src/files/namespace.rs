@@ -12,6 +12,7 @@ pub use crate::files::attributes::Attributes;
 pub use crate::files::file_kind::FileKind;
 pub use arguments::{
     MTIME_UNCHANGED, NewNode, ONLY_CLEARS_SET_IDS, RenameMode, SetAttributes, SetTime, Staged, XattrMode,
+    without_set_ids,
 };
 pub use error::NamespaceError;
 pub use mutation::{ACCESS_TIMES_MAX, AccessTime, AsyncOp, Mutation, SIZE_COMMITS_MAX, SizeCommit};
