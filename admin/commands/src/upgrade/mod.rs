@@ -71,8 +71,9 @@ pub async fn refuse_too_old(cluster: &Cluster) -> Result<()> {
     }
     ensure!(
         found.is_empty(),
-        "cannot upgrade yet: {}. Unmount the old mounts. If the cluster runs 0.5.0, finalize that upgrade, and otherwise stop \
-         all its servers. Then upgrade again, and follow \"From an older release\" in docs/operations/upgrading.md",
+        "cannot upgrade yet: {}. Unmount the old mounts, or fence one whose host is gone. If the cluster runs 0.5.0, \
+         finalize that upgrade, and otherwise stop all its servers. Then upgrade again, and follow \
+         \"From an older release\" in docs/operations/upgrading.md",
         found.join(", ")
     );
     Ok(())
