@@ -215,7 +215,7 @@ async fn open_sessions(file: &Path, count: usize) -> Vec<impl Sized + use<>> {
     for name in (0..count).map(|number| format!("v-{number}.")) {
         let (limits, open, labels) = (Limits::default(), OpenPolicy::default(), Labels::new());
         let request = Request::CreateVolume { name: name.clone(), limits, open, labels };
-        cluster.request(ShardId::CLUSTER, request, LIMIT).await.expect("created");
+        cluster.request(request, LIMIT).await.expect("created");
         let record = ClientRecord { host: format!("{MARKUP}\u{202e}"), ..ClientRecord::default() };
         clients.push(Client::connect(&file, MountOptions::new(name, record)).await.expect("attached"));
     }

@@ -158,7 +158,7 @@ async fn create_volumes(file: &ClusterFile, volumes: usize) {
     for number in 0..volumes {
         let (limits, open, labels) = (Limits::default(), OpenPolicy::default(), Labels::new());
         let request = Request::CreateVolume { name: volume(number), limits, open, labels };
-        cluster.request(ShardId::CLUSTER, request, LIMIT).await.expect("created");
+        cluster.request(request, LIMIT).await.expect("created");
     }
 }
 
@@ -255,7 +255,7 @@ fn status_is_quick_with_a_thousand_volumes_and_sessions() {
                 (Limits { bytes: Some(0), inodes: None }, OpenPolicy::default(), Labels::new());
             let request = Request::CreateVolume { name: volume(number), limits, open, labels };
             let admin = holdfast_client::Cluster::connect(&file).expect("a certificate");
-            admin.request(ShardId::CLUSTER, request, LIMIT).await.expect("created");
+            admin.request(request, LIMIT).await.expect("created");
             connect(&file, number, 0).await
         }
     };

@@ -58,7 +58,6 @@ pub enum CredentialRole {
     /// A CSI node plugin: mounts what is published to its node.
     Node,
     /// May do everything.
-    #[value(alias = "admin")]
     Administrator,
 }
 

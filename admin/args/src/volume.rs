@@ -234,7 +234,6 @@ pub enum VolumeCommand {
         deleted: bool,
     },
     /// Show a volume's usage, limits, open policy, snapshots, schedule, mounts and health.
-    #[command(alias = "show")]
     Info {
         /// Name of the volume.
         name: String,

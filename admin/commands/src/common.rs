@@ -22,18 +22,12 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fetches the cluster status from the leader.
 pub(crate) async fn ask_status(cluster: &Cluster) -> Result<ClusterStatus> {
-    match cluster.request(ShardId::CLUSTER, Request::Status, LEADER_TIMEOUT).await? {
-        Response::Status(status) => Ok(*status),
-        other => unexpected_response(&other),
-    }
+    Ok(cluster.ask(Request::Status, LEADER_TIMEOUT).await?)
 }
 
 /// Fetches the cluster status with builds and extensions from the leader.
 pub async fn ask_status_v2(cluster: &Cluster) -> Result<ClusterStatusV2, RequestError> {
-    match cluster.request(ShardId::CLUSTER, Request::StatusV2, LEADER_TIMEOUT).await? {
-        Response::StatusV2(status) => Ok(*status),
-        other => Err(RequestError::Malformed(format!("the leader sent an unexpected response: {other:?}"))),
-    }
+    cluster.ask(Request::StatusV2, LEADER_TIMEOUT).await
 }
 
 /// What one metadata server knows about an upgrade. Its level is at least that of any snapshot that it already holds.
@@ -63,10 +57,7 @@ pub async fn ask_map(cluster: &Cluster) -> Result<ClusterMap> {
 
 /// Lists all volumes.
 pub(crate) async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeRecord>> {
-    match cluster.request(ShardId::CLUSTER, Request::ListVolumes, LEADER_TIMEOUT).await? {
-        Response::Volumes(volumes) => Ok(volumes),
-        other => unexpected_response(&other),
-    }
+    Ok(cluster.ask(Request::ListVolumes, LEADER_TIMEOUT).await?)
 }
 
 /// All volumes with their labels.
@@ -77,11 +68,11 @@ pub async fn labelled_volumes(cluster: &Cluster) -> Result<Vec<VolumeFacts>> {
     loop {
         let after = all.last().map(|last| last.record.name.clone()).unwrap_or_default();
         let request = Request::DescribeVolumes { after, limit: PAGE_VOLUMES };
-        match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
-            Response::VolumeFacts(page) if page.is_empty() => return Ok(all),
-            Response::VolumeFacts(page) => all.extend(page),
-            other => return unexpected_response(&other),
+        let page: Vec<VolumeFacts> = cluster.ask(request, LEADER_TIMEOUT).await?;
+        if page.is_empty() {
+            return Ok(all);
         }
+        all.extend(page);
     }
 }
 
@@ -140,11 +131,6 @@ pub(crate) fn print_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> R
         }
     }
     Ok(())
-}
-
-/// Returns the error for a response of an unexpected type.
-pub(crate) fn unexpected_response<T>(answer: &Response) -> Result<T> {
-    bail!("the leader sent an unexpected response: {answer:?}")
 }
 
 /// Warns of a new volume, if it gets one replica. `None` stands for the cluster's number.

@@ -1,7 +1,7 @@
 //! `holdfast admin credential`: creates, lists and revokes credentials.
 
 use crate::clock::date;
-use crate::common::{LEADER_TIMEOUT, ask_map, ask_status, print_table, unexpected_response};
+use crate::common::{LEADER_TIMEOUT, ask_map, ask_status, print_table};
 use crate::names;
 use crate::output::Output;
 use crate::sessions::age;
@@ -124,10 +124,7 @@ pub async fn run(
 }
 
 async fn ask(cluster: &Cluster, request: Request) -> Result<Vec<Credential>> {
-    match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
-        Response::Credentials(credentials) => Ok(credentials),
-        other => unexpected_response(&other),
-    }
+    Ok(cluster.ask(request, LEADER_TIMEOUT).await?)
 }
 
 /// The id of the valid credential with this name.

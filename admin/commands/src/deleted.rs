@@ -1,7 +1,7 @@
 //! `holdfast volume delete`, `undelete`, `purge`, `retention` and `list --deleted`.
 
 use crate::clock::date;
-use crate::common::{LEADER_TIMEOUT, print_table, unexpected_response};
+use crate::common::{LEADER_TIMEOUT, print_table};
 use crate::confirm::Prompt;
 use crate::output::Output;
 use crate::{mounted, names};
@@ -11,6 +11,7 @@ use holdfast_config::Span;
 use holdfast_types::{ShardId, VolumeId, escape, readable};
 use holdfast_wire::deletion::{DeletedPage, DeletedVolume, INLINE_LABEL, UNRETAINED_LABEL};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::reply::Reply;
 use holdfast_wire::scheduler::is_scheduled;
 use holdfast_wire::snapshot::{Snapshot, split_name};
 use holdfast_wire::volume::{VolumeFacts, VolumeRecord};
@@ -55,17 +56,13 @@ impl DeletedTotals {
     }
 }
 
-async fn ask(cluster: &Cluster, request: Request) -> Result<Response, RequestError> {
-    cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await
+async fn ask<R: Reply>(cluster: &Cluster, request: Request) -> Result<R, RequestError> {
+    cluster.ask(request, LEADER_TIMEOUT).await
 }
 
 /// A page of deleted volumes.
 async fn page(cluster: &Cluster, after: VolumeId) -> Result<DeletedPage> {
-    match ask(cluster, Request::ListDeleted { after }).await {
-        Ok(Response::Deleted(page)) => Ok(page),
-        Ok(other) => unexpected_response(&other),
-        Err(error) => Err(error.into()),
-    }
+    Ok(ask(cluster, Request::ListDeleted { after }).await?)
 }
 
 async fn retention_seconds(cluster: &Cluster) -> Result<u64> {
@@ -134,9 +131,8 @@ pub(crate) async fn print_list(cluster: &Cluster, output: Output) -> Result<()> 
 
 /// Deletes a volume. `now` also purges it.
 pub(crate) async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Prompt, output: Output) -> Result<()> {
-    let facts = match ask(cluster, Request::DescribeVolume { name: name.into() }).await {
-        Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => one.swap_remove(0),
-        Ok(other) => return unexpected_response(&other),
+    let facts: VolumeFacts = match ask(cluster, Request::DescribeVolume { name: name.into() }).await {
+        Ok(facts) => facts,
         Err(error @ RequestError::Refused(MetadataError::NoVolume { .. })) if split_name(name).is_some() => {
             bail!("{error}; delete a snapshot with `holdfast snapshot delete`")
         }
@@ -200,8 +196,7 @@ async fn delete_seen(cluster: &Cluster, mut facts: VolumeFacts) -> Result<()> {
             Ok(Response::Done) => return Ok(()),
             // It is also gone if the answer to an earlier attempt was lost.
             Err(RequestError::Refused(MetadataError::NoVolume { .. })) => return require_gone(cluster, &facts).await,
-            Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => facts = one.swap_remove(0),
-            Ok(other) => return unexpected_response(&other),
+            Ok(changed) => facts = VolumeFacts::of(changed)?,
             Err(error) => return Err(error.into()),
         }
     }
@@ -228,15 +223,14 @@ pub(crate) async fn undelete(
 ) -> Result<VolumeRecord> {
     let mut found = named(cluster, name, id).await?;
     let volume = found.swap_remove(found.len() - 1).record.id;
-    let record = match ask(cluster, Request::UndeleteVolume { volume, name: new.unwrap_or_else(|| name.into()) }).await
-    {
-        Ok(Response::Volume(record)) => record,
-        Ok(other) => return unexpected_response(&other),
-        Err(RequestError::Refused(MetadataError::VolumeExists { name })) => {
-            bail!("cannot undelete: a volume {name:?} exists; choose another name with --as NEW-NAME")
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let record: VolumeRecord =
+        match ask(cluster, Request::UndeleteVolume { volume, name: new.unwrap_or_else(|| name.into()) }).await {
+            Ok(record) => record,
+            Err(RequestError::Refused(MetadataError::VolumeExists { name })) => {
+                bail!("cannot undelete: a volume {name:?} exists; choose another name with --as NEW-NAME")
+            }
+            Err(error) => return Err(error.into()),
+        };
     if !found.is_empty() {
         eprintln!("holdfast: {} more of that name stay deleted, from earlier deletions; see {LIST}", found.len());
     }

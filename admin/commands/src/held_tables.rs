@@ -7,7 +7,7 @@
 //! The backup takes the newest snapshot of shard 0. So that has every session and volume that another shard refers to.
 
 use crate::common::shard_of;
-use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT, ask_status, unexpected_response};
+use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT, ask_status, volumes};
 use crate::progress::Progress;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -284,10 +284,7 @@ async fn probe(cluster: &Cluster, servers: impl IntoIterator<Item = ServerId>) -
 
 /// The id of each volume, by name.
 async fn volume_ids(cluster: &Cluster) -> Result<BTreeMap<String, VolumeId>> {
-    match cluster.request(ShardId::CLUSTER, Request::ListVolumes, LEADER_TIMEOUT).await? {
-        Response::Volumes(all) => Ok(all.into_iter().map(|record| (record.name, record.id)).collect()),
-        other => unexpected_response(&other),
-    }
+    Ok(volumes(cluster).await?.into_iter().map(|record| (record.name, record.id)).collect())
 }
 
 /// Whether a move has given one of these volumes another id.
@@ -296,7 +293,7 @@ async fn has_any_moved(cluster: &Cluster, before: &BTreeMap<String, VolumeId>) -
         if before.get(&name).is_none_or(|old| *old == id) {
             continue;
         }
-        match cluster.request(ShardId::CLUSTER, Request::DescribeVolume { name }, LEADER_TIMEOUT).await {
+        match cluster.request(Request::DescribeVolume { name }, LEADER_TIMEOUT).await {
             Ok(Response::VolumeFacts(now)) if now.iter().any(|facts| facts.first_id() != facts.record.id) => {
                 return Ok(true);
             }

@@ -1,6 +1,6 @@
 //! `holdfast admin leases` and `holdfast admin locks`: the holders of opens, leases and locks, and their waiters.
 
-use crate::common::{LEADER_TIMEOUT, ask_status, print_table, unexpected_response};
+use crate::common::{LEADER_TIMEOUT, ask_status, print_table};
 use crate::names;
 use crate::sessions::{SessionReport, age, seconds_since};
 use anyhow::{Context, Result, bail};
@@ -277,10 +277,9 @@ impl Found {
     async fn at(cluster: &Cluster, path: &Path, name: String, names: Vec<FileName>) -> Result<Self> {
         let mut lookup = Lookup::ask(cluster).await?;
         let volume = names::resolve(cluster, &mut lookup.names, &name).await?;
-        let answer =
-            cluster.request(volume.shard(), Request::ListHolders { volume, path: names }, LEADER_TIMEOUT).await;
-        let answer = answer.with_context(|| format!("{} of volume {name}", path.display()))?;
-        let Response::Holders(found) = answer else { return unexpected_response(&answer) };
+        let answer = cluster.ask(Request::ListHolders { volume, path: names }, LEADER_TIMEOUT).await;
+        let found: Vec<Holders> = answer.with_context(|| format!("{} of volume {name}", path.display()))?;
+
         lookup.ask_sessions(cluster).await?;
         let heading = found.first().map(|holders| match (holders.inode, holders.open) {
             (InodeId(0), _) => {
@@ -311,8 +310,7 @@ impl Found {
             let mut after = InodeId(0);
             loop {
                 let request = Request::ListLocks { volume, after, limit: INODES_PER_REQUEST };
-                let answer = cluster.request(volume.shard(), request, LEADER_TIMEOUT).await?;
-                let Response::Holders(more) = answer else { return unexpected_response(&answer) };
+                let more: Vec<Holders> = cluster.ask(request, LEADER_TIMEOUT).await?;
                 let Some(last) = more.last() else { break };
                 after = last.inode;
                 inodes.extend(more.into_iter().map(|holders| (volume, holders)));

@@ -5,7 +5,7 @@
 //!                given-up chunks ──those of the primaries────────▶
 //! ```
 
-use crate::common::{SERVER_TIMEOUT, ask_map, unexpected_response};
+use crate::common::{SERVER_TIMEOUT, ask_map};
 use crate::{deleted, names};
 use anyhow::{Context, Result, bail};
 use holdfast_client::Cluster;
@@ -242,10 +242,7 @@ pub(crate) async fn readers_of(cluster: &Cluster, lost: &[DamagedChunk]) -> Resu
         let shard = page[0].chunk.volume.shard();
         let inodes = page.iter().map(|lost| (lost.chunk.volume, lost.chunk.inode)).collect();
         let InodeVersions { families, inodes } =
-            match cluster.request(shard, Request::InspectVersions { inodes }, SERVER_TIMEOUT).await? {
-                Response::InodeVersions(found) => found,
-                other => return unexpected_response(&other),
-            };
+            cluster.ask_shard(shard, Request::InspectVersions { inodes }, SERVER_TIMEOUT).await?;
         all.extend(page.iter().zip(inodes).map(|(lost, rows)| readers(lost, &families, &rows)));
     }
     Ok(all)

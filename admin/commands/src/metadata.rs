@@ -89,13 +89,13 @@ pub async fn run(
 /// Starts to remove a server, or its whole shard if that has no volumes and cannot go on. Returns whether it is the latter.
 async fn begin_removal(cluster: &Cluster, server: ServerId, shard: ShardId) -> Result<bool> {
     if shard != ShardId::VOLUMES {
-        match cluster.request(ShardId::CLUSTER, Request::AbandonShard { server }, LEADER_TIMEOUT).await {
+        match cluster.request(Request::AbandonShard { server }, LEADER_TIMEOUT).await {
             Ok(_) => return Ok(true),
             Err(RequestError::Refused(MetadataError::Invalid { .. })) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    cluster.request(ShardId::CLUSTER, Request::RemoveServer { server }, LEADER_TIMEOUT).await?;
+    cluster.request(Request::RemoveServer { server }, LEADER_TIMEOUT).await?;
     Ok(false)
 }
 
@@ -179,7 +179,7 @@ pub(crate) async fn add(
     replaces: Option<u64>,
 ) -> Result<()> {
     let (id, address) = (new.server.0, new.address.clone());
-    cluster.request(ShardId::CLUSTER, new.request(replaces.map(ServerId)), LEADER_TIMEOUT).await?;
+    cluster.request(new.request(replaces.map(ServerId)), LEADER_TIMEOUT).await?;
     // The replaced server stays listed until it is removed: it still votes, and clients may need to reach it.
     let mut servers: Vec<MetadataAddress> = here.metadata.into_iter().filter(|s| s.id != id).collect();
     servers.push(MetadataAddress { id, address });

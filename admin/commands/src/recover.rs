@@ -21,7 +21,7 @@ pub async fn run(cluster: &Cluster, risk: Risk, output: Output) -> Result<()> {
     let faults: DiskFaults = status.extensions.get()?.unwrap_or_default();
     let (accepted, left): (Vec<_>, Vec<_>) = faults.blocked.iter().partition(|groups| groups.risk <= risk);
     if !accepted.is_empty() {
-        cluster.request(ShardId::CLUSTER, Request::RecoverGroups { risk }, LEADER_TIMEOUT).await?;
+        cluster.request(Request::RecoverGroups { risk }, LEADER_TIMEOUT).await?;
         let deadline = Instant::now() + MARKING_TIMEOUT;
         // A group that a restore has left out may stay away for days.
         let is_marking = |map: &holdfast_wire::map::ClusterMap| {

@@ -1,7 +1,7 @@
 //! `holdfast admin schedule`: sets and lists schedules and their backup targets.
 
 use crate::clock::date;
-use crate::common::{LEADER_TIMEOUT, print_table, unexpected_response};
+use crate::common::{LEADER_TIMEOUT, print_table};
 use crate::output::{Done, Output};
 use crate::target_definition::{self, Need};
 use crate::{names, own_mount};
@@ -173,9 +173,8 @@ async fn set_task(
 
 /// A volume and its labels.
 pub(crate) async fn describe(cluster: &Cluster, name: &str) -> Result<VolumeFacts> {
-    match cluster.request(ShardId::CLUSTER, Request::DescribeVolume { name: name.into() }, LEADER_TIMEOUT).await {
-        Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => Ok(one.swap_remove(0)),
-        Ok(other) => unexpected_response(&other),
+    match cluster.ask(Request::DescribeVolume { name: name.into() }, LEADER_TIMEOUT).await {
+        Ok(facts) => Ok(facts),
         Err(RequestError::Refused(MetadataError::NoVolume { .. })) => bail!("{}", names::no_volume(name)),
         Err(error) => Err(error.into()),
     }
@@ -184,10 +183,7 @@ pub(crate) async fn describe(cluster: &Cluster, name: &str) -> Result<VolumeFact
 /// Replaces a volume's labels unless they have changed since `seen`. Either way, returns the volume as it is now.
 pub(crate) async fn relabel(cluster: &Cluster, seen: &VolumeFacts, labels: Labels) -> Result<VolumeFacts> {
     let request = Request::LabelVolume { volume: seen.record.id, version: seen.labels_version, labels };
-    match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
-        Response::VolumeFacts(mut one) if !one.is_empty() => Ok(one.swap_remove(0)),
-        other => unexpected_response(&other),
-    }
+    Ok(cluster.ask(request, LEADER_TIMEOUT).await?)
 }
 
 /// A volume's present schedule.

@@ -1,7 +1,7 @@
 //! `holdfast sessions` and `holdfast admin fence`: lists the mounts of volumes, and ends their sessions.
 
 use crate::clock::now;
-use crate::common::{LEADER_TIMEOUT, ask_status_v2, print_table, unexpected_response};
+use crate::common::{LEADER_TIMEOUT, ask_status_v2, print_table};
 use crate::confirm::Prompt;
 use crate::names;
 use crate::output::Output;
@@ -145,10 +145,7 @@ fn selects(which: &SessionFilter, volume: Option<&String>, host: &str, instance:
 async fn resumable(cluster: &Cluster, shards: &[ShardId]) -> Result<Vec<Resumable>> {
     let mut all = Vec::new();
     for shard in shards {
-        match cluster.request(*shard, Request::ListResumable, FENCE_TIMEOUT).await? {
-            Response::Resumable(ended) => all.extend(ended),
-            other => return unexpected_response(&other),
-        }
+        all.extend(cluster.ask_shard::<Vec<Resumable>>(*shard, Request::ListResumable, FENCE_TIMEOUT).await?);
     }
     Ok(all)
 }
@@ -277,18 +274,14 @@ pub async fn fence(
 
 /// Fences data writes first, which involves every storage node, and then namespace changes.
 async fn fence_one(cluster: &Cluster, session: SessionId, shards: &[ShardId]) -> Result<()> {
-    match cluster.request(ShardId::CLUSTER, Request::FenceSession { session }, FENCE_TIMEOUT).await? {
+    match cluster.request(Request::FenceSession { session }, FENCE_TIMEOUT).await? {
         Response::Fenced { .. } => {}
-        other => return unexpected_response(&other),
+        other => return Err(other.unexpected().into()),
     }
     // A shard that is down must not keep the session alive in another.
     let mut outcome = Ok(());
     for shard in shards {
-        outcome = outcome.and(match cluster.request(*shard, Request::EndSession { session }, FENCE_TIMEOUT).await {
-            Ok(Response::Done) => Ok(()),
-            Ok(other) => unexpected_response(&other),
-            Err(error) => Err(error.into()),
-        });
+        outcome = outcome.and(cluster.ask_shard(*shard, Request::EndSession { session }, FENCE_TIMEOUT).await);
     }
-    outcome
+    Ok(outcome?)
 }

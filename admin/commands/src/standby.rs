@@ -1,7 +1,7 @@
 //! `holdfast admin standby`: creates, lists and promotes volumes that follow the backups of others.
 
 use crate::clock::date;
-use crate::common::{LEADER_TIMEOUT, ask_map, ask_status_v2, print_table, unexpected_response};
+use crate::common::{LEADER_TIMEOUT, ask_map, ask_status_v2, print_table};
 use crate::confirm::Prompt;
 use crate::output::{Done, Output};
 use crate::schedule::{describe, relabel};
@@ -155,9 +155,8 @@ fn settings(new: &NewStandby, old: Option<&Following>) -> Result<Following> {
 async fn create_empty(cluster: &Cluster, new: &NewStandby) -> Result<bool> {
     let placement = holdfast_wire::pools::Placement { pool: new.pool.clone(), replicas: new.replicas };
     let request = create_volume(new.name.clone(), Default::default(), Default::default(), Labels::new(), &placement);
-    match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await {
-        Ok(Response::Volume(_)) => Ok(true),
-        Ok(other) => unexpected_response(&other),
+    match cluster.request(request, LEADER_TIMEOUT).await {
+        Ok(_) => Ok(true),
         Err(RequestError::Refused(MetadataError::VolumeExists { .. })) => Ok(false),
         Err(error) => Err(error.into()),
     }

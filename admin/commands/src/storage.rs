@@ -153,7 +153,7 @@ fn pools_of(pools: &Pools, node: NodeId) -> Vec<String> {
 
 /// Puts a node into use, or starts to drain or remove it.
 pub async fn place(cluster: &Cluster, id: u64, place: StoragePlace) -> Result<()> {
-    cluster.request(ShardId::CLUSTER, Request::PlaceStorage { node: NodeId(id), place }, LEADER_TIMEOUT).await?;
+    cluster.request(Request::PlaceStorage { node: NodeId(id), place }, LEADER_TIMEOUT).await?;
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! `holdfast volume`: creates, clones, lists, describes, changes and deletes volumes.
 
-use crate::common::{LEADER_TIMEOUT, ask_all, ask_status_v2, print_table, unexpected_response, volumes};
+use crate::common::{LEADER_TIMEOUT, ask_all, ask_status_v2, print_table, volumes};
 use crate::confirm::Prompt;
 use crate::output::Output;
 use crate::remedies::{self, Known};
@@ -177,10 +177,7 @@ pub async fn limit(cluster: &Cluster, name: String, given: LimitArguments) -> Re
 }
 
 async fn change(cluster: &Cluster, request: Request) -> Result<VolumeRecord> {
-    match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
-        Response::Volume(record) => Ok(record),
-        other => unexpected_response(&other),
-    }
+    Ok(cluster.ask(request, LEADER_TIMEOUT).await?)
 }
 
 /// All volumes with their usage: the value of `volume list --json`.

@@ -35,7 +35,7 @@ pub async fn accept(cluster: &Cluster, volume: &VolumeRecord, output: Output) ->
     let send = async |cleared: &[ChunkKey], forked: &[ChunkKey]| {
         let request =
             LossRequest::AcceptZeros { volume: volume.id, cleared: cleared.to_vec(), forked: forked.to_vec() };
-        cluster.request(request.shard(), Request::Loss(Box::new(request)), LEADER_TIMEOUT).await
+        cluster.request(Request::Loss(Box::new(request)), LEADER_TIMEOUT).await
     };
     send(&[], &[]).await?;
     let mut files = BTreeSet::new();

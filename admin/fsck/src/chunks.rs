@@ -187,11 +187,8 @@ impl Chunks {
         wanted: Vec<(VolumeId, InodeId)>,
     ) -> Result<BTreeMap<(VolumeId, InodeId), File>, String> {
         let request = Request::InspectVersions { inodes: wanted.clone() };
-        let InodeVersions { families, inodes } = match self.cluster.request(shard, request, LEADER_TIMEOUT).await {
-            Ok(Response::InodeVersions(found)) => found,
-            Ok(other) => return Err(format!("the leader sent an unexpected response: {other:?}")),
-            Err(error) => return Err(explain(&error)),
-        };
+        let InodeVersions { families, inodes } =
+            self.cluster.ask_shard(shard, request, LEADER_TIMEOUT).await.map_err(|error| explain(&error))?;
         let families: BTreeMap<_, _> =
             families.into_iter().map(|family| (family.id, Arc::new(Readers::new(family)))).collect();
         let file =

@@ -89,7 +89,7 @@ impl Release<'_> {
     }
 
     async fn request(&self, request: Request) -> Result<()> {
-        self.cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await?;
+        self.cluster.request(request, LEADER_TIMEOUT).await?;
         Ok(())
     }
 

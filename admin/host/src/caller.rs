@@ -209,7 +209,7 @@ pub fn is_unknown(error: &anyhow::Error) -> bool {
 /// The servers and shards according to a leader. `None` unless one answers soon.
 pub async fn leaders_view(host_dir: &HostDir) -> Option<View> {
     let cluster = Cluster::connect(&host_dir.cluster_file().ok()?).ok()?;
-    let answer = cluster.request(ShardId::CLUSTER, metadata::Request::StatusV2, LEADER_TIMEOUT).await;
+    let answer = cluster.request(metadata::Request::StatusV2, LEADER_TIMEOUT).await;
     let Ok(Response::StatusV2(status)) = answer else { return None };
     let mut view = View { shards: status.extensions.get().ok()?.unwrap_or_default(), ..View::of(&status.status) };
     view.note_replicas(&cluster.map(LEADER_TIMEOUT).await.ok()?);

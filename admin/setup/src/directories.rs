@@ -42,8 +42,7 @@ pub fn members(status: &ClusterStatus) -> BTreeMap<Holder, String> {
 /// Whether any server has a disk key or a declaration, so that no new directory may be plain. Only a leader knows the
 /// servers that were removed, so without one their last reports count too.
 pub async fn is_cluster_encrypted(cluster: &Cluster) -> bool {
-    let Ok(Response::StatusV2(answer)) = cluster.request(ShardId::CLUSTER, Request::StatusV2, LEADER_TIMEOUT).await
-    else {
+    let Ok(Response::StatusV2(answer)) = cluster.request(Request::StatusV2, LEADER_TIMEOUT).await else {
         return recorded(cluster, cluster.servers().into_iter()).await.values().any(|it| it.wants_encryption);
     };
     let servers = &answer.status.metadata;

@@ -1,12 +1,13 @@
 //! Whether the groups of a new volume take writes, so that a restore or an import does not wait for a dead pool.
 
-use super::session::{ask, ask_map, unexpected};
+use super::session::{ask, ask_map};
 use crate::error::{Error, Result};
 use holdfast_client::Cluster;
 use holdfast_types::pool::DEFAULT_POOL;
 use holdfast_types::{NodeId, SetId};
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::pools::Placement;
+use holdfast_wire::upgrade::ClusterStatusV2;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -17,10 +18,7 @@ const LOOKS_MAX: u32 = 6;
 /// Fails with [`Error::PoolDown`] if too few nodes are up for writes to a volume with this placement. The creation of
 /// the volume refuses a pool that does not exist, or is too small.
 pub async fn check(cluster: &Cluster, placement: &Placement) -> Result<()> {
-    let full = match ask(cluster, Request::StatusV2).await? {
-        Response::StatusV2(full) => full,
-        other => return Err(unexpected(&other).into()),
-    };
+    let full: ClusterStatusV2 = ask(cluster, Request::StatusV2).await?;
     let pools = full.pools();
     let Some(pool) = pools.named(placement.pool.as_deref().unwrap_or(DEFAULT_POOL)) else { return Ok(()) };
     let status = &full.status;

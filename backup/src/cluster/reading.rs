@@ -1,7 +1,7 @@
 //! The snapshot that a backup reads, and the temporary snapshots that killed backups have left.
 
 use super::checksums::Checksums;
-use super::session::{EXTRACT_MOUNT_POINT, LEADER_TIMEOUT, Session, ask, delete, describe, unexpected};
+use super::session::{EXTRACT_MOUNT_POINT, LEADER_TIMEOUT, Session, ask, delete, describe};
 use super::source::SnapshotSource;
 use crate::descent;
 use crate::error::{Error, Result};
@@ -9,6 +9,7 @@ use crate::format::{Origin, random};
 use crate::volume::Source;
 use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots};
 use holdfast_types::{InodeId, Timestamp, VolumeId};
+use holdfast_wire::admin::ClusterStatus;
 use holdfast_wire::admin::{SessionState, SessionStatus};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::moves::BACKUP_MOUNT_POINT;
@@ -195,10 +196,7 @@ fn has_exited(owner: &str) -> bool {
 /// If the cluster does not answer, or the certificate lacks the role administrator.
 pub async fn remove_abandoned_snapshots(cluster: &Cluster) -> Result<usize> {
     let snapshots = Snapshots::of(cluster, LEADER_TIMEOUT).list(None).await?;
-    let sessions = match ask(cluster, Request::Status).await? {
-        Response::Status(status) => status.sessions,
-        other => return Err(unexpected(&other).into()),
-    };
+    let ClusterStatus { sessions, .. } = ask(cluster, Request::Status).await?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs() as i64;
     let is_old = |time: Timestamp| now.saturating_sub(time.seconds) > SILENT_SECONDS_MAX;
     let is_dead = |session: &SessionStatus| matches!(session.state, SessionState::Silent { since } if is_old(since));

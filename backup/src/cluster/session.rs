@@ -11,6 +11,7 @@ use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::moves::BACKUP_MOUNT_POINT;
 use holdfast_wire::namespace::Attributes;
 use holdfast_wire::outside_writer::OutsideWriter;
+use holdfast_wire::reply::Reply;
 use holdfast_wire::volume::{VolumeFacts, VolumeRecord};
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -145,25 +146,18 @@ async fn watch(client: Client, mut notices: Notices) -> Result<(), ClientError> 
     Err(ClientError::Internal)
 }
 
-pub async fn ask(cluster: &Cluster, request: Request) -> Result<Response, RequestError> {
-    cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await
-}
-
-pub fn unexpected(response: &Response) -> RequestError {
-    RequestError::Malformed(format!("the leader sent an unexpected response: {response:?}"))
+pub async fn ask<R: Reply>(cluster: &Cluster, request: Request) -> Result<R, RequestError> {
+    cluster.ask(request, LEADER_TIMEOUT).await
 }
 
 pub async fn describe(cluster: &Cluster, name: &str) -> Result<VolumeFacts, RequestError> {
-    match ask(cluster, Request::DescribeVolume { name: name.into() }).await? {
-        Response::VolumeFacts(mut one) if one.len() == 1 => Ok(one.remove(0)),
-        other => Err(unexpected(&other)),
-    }
+    ask(cluster, Request::DescribeVolume { name: name.into() }).await
 }
 
 pub async fn ask_map(cluster: &Cluster) -> Result<ClusterMap, RequestError> {
     match ask(cluster, Request::GetMap { have: MapVersion(0), wait: false }).await? {
         Response::Map(MapUpdate::Full(map)) => Ok(std::sync::Arc::unwrap_or_clone(map)),
-        other => Err(unexpected(&other)),
+        other => Err(other.unexpected().into()),
     }
 }
 

@@ -4,7 +4,7 @@
 //! taken. So no failure leaves a partial volume under that name, and nothing but a staging volume is ever deleted.
 
 use super::outage;
-use super::session::{LEADER_TIMEOUT, Session, ask, delete, describe, unexpected};
+use super::session::{LEADER_TIMEOUT, Session, ask, delete, describe};
 use super::sink::VolumeSink;
 use crate::control::Control;
 use crate::error::{Error, Result};
@@ -15,7 +15,7 @@ use holdfast_client::{Cluster, ClusterFile, MountError, RequestError, Snapshots,
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::Placement;
-use holdfast_wire::volume::{Labels, Limits, VolumeFacts, check_new_volume_name};
+use holdfast_wire::volume::{Labels, Limits, VolumeFacts, VolumeRecord, check_new_volume_name};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -114,8 +114,7 @@ impl<'a> Staging<'a> {
             match ask(&self.cluster, create_volume(name, Limits::default(), OpenPolicy::default(), labels, placement))
                 .await
             {
-                Ok(Response::Volume(record)) => record.id,
-                Ok(other) => return Err(unexpected(&other).into()),
+                Ok(VolumeRecord { id, .. }) => id,
                 // The answer to an earlier attempt was lost.
                 Err(RequestError::Refused(MetadataError::VolumeExists { .. })) => self.describe().await?.record.id,
                 Err(error) => return Err(error.into()),
@@ -175,11 +174,11 @@ async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeFacts>, RequestError> {
     let mut all: Vec<VolumeFacts> = Vec::new();
     loop {
         let after = all.last().map(|last| last.record.name.clone()).unwrap_or_default();
-        match ask(cluster, Request::DescribeVolumes { after, limit: 1000 }).await? {
-            Response::VolumeFacts(page) if page.is_empty() => return Ok(all),
-            Response::VolumeFacts(page) => all.extend(page),
-            other => return Err(unexpected(&other)),
+        let page: Vec<VolumeFacts> = ask(cluster, Request::DescribeVolumes { after, limit: 1000 }).await?;
+        if page.is_empty() {
+            return Ok(all);
         }
+        all.extend(page);
     }
 }
 
@@ -194,7 +193,7 @@ async fn discard(cluster: &Cluster, volume: &VolumeFacts) -> Result<(), RequestE
     let request = Request::DeleteVolume { name: name.clone(), seen: Some((id, volume.labels_version)) };
     match delete(cluster, id, request).await {
         Ok(Response::Done) | Err(RequestError::Refused(MetadataError::NoVolume { .. })) => {}
-        Ok(other) => return Err(unexpected(&other)),
+        Ok(other) => return Err(other.unexpected().into()),
         Err(error) => return Err(error),
     }
     ask(cluster, Request::PurgeVolume { volume: id }).await.map(drop)

@@ -84,7 +84,7 @@ impl Browsing {
         loop {
             let request = Request::Browse(request(self.session().await?));
             let cluster = self.cluster.get_or_init(|| Cluster::over(self.parent.transport()));
-            match cluster.request(ShardId::CLUSTER, request, ATTEMPT).await {
+            match cluster.request(request, ATTEMPT).await {
                 Ok(response) => return Ok(response),
                 // The mount is about to resume under a new session, or to end.
                 Err(RequestError::Refused(MetadataError::SessionEnded { .. }) | RequestError::Unavailable { .. }) => {

@@ -14,7 +14,9 @@ use holdfast_wire::build::{Build, Incompatible};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
+use holdfast_wire::reply::{Reply, Unexpected};
 use holdfast_wire::shards::ShardList;
+use holdfast_wire::upgrade::ClusterStatusV2;
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -78,6 +80,12 @@ pub enum RequestError {
     Malformed(String),
 }
 
+impl From<Unexpected> for RequestError {
+    fn from(error: Unexpected) -> Self {
+        Self::Malformed(error.to_string())
+    }
+}
+
 impl Cluster {
     /// Prepares a connection; nothing is sent yet. Must be called within a tokio runtime.
     ///
@@ -103,15 +111,40 @@ impl Cluster {
         holdfast_rpc::look_up(&self.addresses).await;
     }
 
-    /// Sends a request to a shard's leader, retrying until it answers or `timeout` has passed.
+    /// Sends a request to the leader of its shard, retrying until that answers or `timeout` has passed.
     ///
     /// A request with an unknown outcome is sent again, so it must be safe to repeat. All requests outside a session
     /// are.
     ///
     /// # Errors
     /// [`RequestError`].
-    pub async fn request(&self, shard: ShardId, request: Request, timeout: Duration) -> Result<Response, RequestError> {
-        Ok(self.request_at(shard, request, timeout).await?.0)
+    ///
+    /// # Panics
+    /// If the request names no shard. [`Cluster::ask_shard`] sends those.
+    pub async fn ask<R: Reply>(&self, request: Request, timeout: Duration) -> Result<R, RequestError> {
+        let shard = request.route().shard.expect("the request names its shard");
+        self.ask_shard(shard, request, timeout).await
+    }
+
+    /// Like [`Cluster::ask`], for a request with several kinds of reply, or whose reply does not matter.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn request(&self, request: Request, timeout: Duration) -> Result<Response, RequestError> {
+        self.ask(request, timeout).await
+    }
+
+    /// Like [`Cluster::ask`], for a request that each shard of volumes answers for itself.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn ask_shard<R: Reply>(
+        &self,
+        shard: ShardId,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<R, RequestError> {
+        Ok(R::of(self.request_at(shard, request, timeout).await?.0)?)
     }
 
     /// The current cluster map. Empty until the cluster has published one.
@@ -119,10 +152,10 @@ impl Cluster {
     /// # Errors
     /// [`RequestError`].
     pub async fn map(&self, timeout: Duration) -> Result<ClusterMap, RequestError> {
-        match self.request(ShardId::CLUSTER, Request::GetMap { have: MapVersion(0), wait: false }, timeout).await? {
+        match self.request(Request::GetMap { have: MapVersion(0), wait: false }, timeout).await? {
             Response::Map(MapUpdate::Full(map)) => Ok(Arc::unwrap_or_clone(map)),
             Response::Map(MapUpdate::Unchanged | MapUpdate::Delta(_)) => Ok(ClusterMap::default()),
-            other => Err(RequestError::Malformed(format!("an unexpected response: {other:?}"))),
+            other => Err(other.unexpected().into()),
         }
     }
 
@@ -131,15 +164,12 @@ impl Cluster {
     /// # Errors
     /// [`RequestError`].
     pub async fn shards(&self, timeout: Duration) -> Result<ShardList, RequestError> {
-        let status = match self.request(ShardId::CLUSTER, Request::StatusV2, timeout).await? {
-            Response::StatusV2(status) => status,
-            other => return Err(RequestError::Malformed(format!("an unexpected response: {other:?}"))),
-        };
+        let status: ClusterStatusV2 = self.ask(Request::StatusV2, timeout).await?;
         let list = status.extensions.get().map_err(|error| RequestError::Malformed(error.to_string()))?;
         Ok(list.unwrap_or_default())
     }
 
-    /// Like [`Cluster::request`], and also returns the log index that the response reflects. For a read, every change
+    /// Like [`Cluster::ask_shard`], and also returns the log index that the response reflects. For a read, every change
     /// that was acknowledged before the call is at or below that index.
     ///
     /// # Errors

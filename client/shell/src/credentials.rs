@@ -14,14 +14,10 @@ pub async fn list_credentials(cluster: &Cluster, timeout: Duration) -> Result<Ve
     let mut all: Vec<Credential> = Vec::new();
     loop {
         let after = all.last().map_or(CredentialId(0), |last| last.id);
-        match cluster.request(ShardId::CLUSTER, Request::ListCredentials { after }, timeout).await? {
-            Response::Credentials(page) if page.is_empty() => return Ok(all),
-            Response::Credentials(page) => all.extend(page),
-            other => return Err(unexpected(&other)),
+        let page: Vec<Credential> = cluster.ask(Request::ListCredentials { after }, timeout).await?;
+        if page.is_empty() {
+            return Ok(all);
         }
+        all.extend(page);
     }
-}
-
-pub(crate) fn unexpected(response: &Response) -> RequestError {
-    RequestError::Malformed(format!("the leader sent an unexpected response: {response:?}"))
 }

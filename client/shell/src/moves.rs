@@ -1,11 +1,11 @@
 //! Begins, renews and ends the moves of volumes.
 
 use crate::cluster::{Cluster, RequestError};
-use crate::credentials::unexpected;
 use crate::snapshots::nonce;
 use holdfast_types::VolumeId;
 use holdfast_wire::metadata::{Request, Response};
-use holdfast_wire::moves::{Activity, Destination, MOVER_INSTANCE, Move, MoveChange, MoveRequest};
+use holdfast_wire::moves::{Activity, Destination, Generations, MOVER_INSTANCE, Move, MoveChange, MoveRequest};
+use holdfast_wire::reply::Reply;
 use holdfast_wire::volume::{VolumeFacts, VolumeRecord};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -28,10 +28,8 @@ impl<'a> Moves<'a> {
 
     /// A volume's move, if it has one.
     pub async fn find(self, volume: VolumeId) -> Result<Option<Move>, RequestError> {
-        match self.ask(MoveRequest::List).await? {
-            Response::Moves(all) => Ok(all.into_iter().find(|one| one.volume.id == volume)),
-            other => Err(unexpected(&other)),
-        }
+        let all: Vec<Move> = self.ask(MoveRequest::List).await?;
+        Ok(all.into_iter().find(|one| one.volume.id == volume))
     }
 
     /// Begins a move, or the next attempt of one. `None` if the volume is at its destination.
@@ -43,8 +41,7 @@ impl<'a> Moves<'a> {
             let destination = destination.clone();
             match self.ask(MoveRequest::Begin { volume, labels_version, destination, nonce }).await? {
                 Response::Moves(mut begun) => return Ok(begun.pop()),
-                Response::VolumeFacts(now) if now.len() == 1 => labels_version = now[0].labels_version,
-                other => return Err(unexpected(&other)),
+                changed => labels_version = VolumeFacts::of(changed)?.labels_version,
             }
         }
     }
@@ -72,7 +69,7 @@ impl<'a> Moves<'a> {
         {
             Response::Volume(record) => Ok(Some(record)),
             Response::Moves(_) => Ok(None),
-            other => Err(unexpected(&other)),
+            other => Err(other.unexpected().into()),
         }
     }
 
@@ -82,10 +79,7 @@ impl<'a> Moves<'a> {
     }
 
     async fn carry_generations(self, own: &Move) -> Result<(), RequestError> {
-        let mut all = match self.ask(MoveRequest::Generations { volume: own.volume.id }).await? {
-            Response::Generations(all) => all,
-            other => return Err(unexpected(&other)),
-        };
+        let mut all: Generations = self.ask(MoveRequest::Generations { volume: own.volume.id }).await?;
         all.retain(|(instance, _)| instance != MOVER_INSTANCE);
         let volume = own.copy.id;
         for some in all.chunks(RAISES) {
@@ -94,7 +88,7 @@ impl<'a> Moves<'a> {
                 let cluster = self.cluster.clone();
                 let timeout = self.timeout;
                 let request = Request::RaiseGeneration { volume, instance, generation };
-                raises.spawn(async move { cluster.request(volume.shard(), request, timeout).await });
+                raises.spawn(async move { cluster.request(request, timeout).await });
             }
             raises.join_all().await.into_iter().try_for_each(|raised| raised.map(drop))?;
         }
@@ -105,7 +99,7 @@ impl<'a> Moves<'a> {
         self.ask(MoveRequest::Change { volume: moving.volume.id, change }).await
     }
 
-    async fn ask(self, request: MoveRequest) -> Result<Response, RequestError> {
-        self.cluster.request(request.shard(), Request::Move(Box::new(request)), self.timeout).await
+    async fn ask<R: Reply>(self, request: MoveRequest) -> Result<R, RequestError> {
+        self.cluster.ask(Request::Move(Box::new(request)), self.timeout).await
     }
 }

@@ -4,6 +4,7 @@ use crate::{Cluster, RequestError};
 use holdfast_types::ShardId;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::pools::Pools;
+use holdfast_wire::upgrade::ClusterStatusV2;
 use std::time::Duration;
 
 /// The pools.
@@ -11,9 +12,5 @@ use std::time::Duration;
 /// # Errors
 /// [`RequestError`] if no leader answers, or the credential may not see the status.
 pub async fn list_pools(cluster: &Cluster, timeout: Duration) -> Result<Pools, RequestError> {
-    match cluster.request(ShardId::CLUSTER, Request::StatusV2, timeout).await {
-        Ok(Response::StatusV2(status)) => Ok(status.pools()),
-        Ok(other) => Err(RequestError::Malformed(format!("the leader sent an unexpected response: {other:?}"))),
-        Err(error) => Err(error),
-    }
+    Ok(cluster.ask::<ClusterStatusV2>(Request::StatusV2, timeout).await?.pools())
 }

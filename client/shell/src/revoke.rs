@@ -28,7 +28,7 @@ pub async fn revoke(cluster: &Cluster, name: &str) -> Result<Vec<ServerId>, Requ
     let servers = cluster.map(FENCE_TIMEOUT).await?.servers;
     cluster.learn(&servers);
     for shard in cluster.shards(FENCE_TIMEOUT).await?.ids() {
-        cluster.request(shard, Request::AwaitRevocation { name: name.into() }, FENCE_TIMEOUT).await?;
+        cluster.ask_shard::<()>(shard, Request::AwaitRevocation { name: name.into() }, FENCE_TIMEOUT).await?;
     }
     let waits: JoinSet<_> = servers.into_keys().map(|server| lags(cluster.clone(), server, index)).collect();
     let mut behind: Vec<ServerId> = waits.join_all().await.into_iter().flatten().collect();

@@ -1,9 +1,9 @@
 //! Reads and changes schedules and their backup targets and standbys, and carries the scheduler's requests.
 
 use crate::cluster::{Cluster, RequestError};
-use crate::credentials::unexpected;
 use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::reply::Reply;
 use holdfast_wire::repositories::{PlaceId, PlaceMemory, RepositoryUse, TargetState, Terms};
 use holdfast_wire::scheduler::{
     Job, Outcome, ScheduleAnswer, ScheduleRequest, StandbyStatus, Target, Task, TaskStatus,
@@ -45,51 +45,37 @@ impl<'a> Schedules<'a> {
 
     /// The backup targets, by name.
     pub async fn targets(self) -> Result<BTreeMap<String, Target>, RequestError> {
-        match self.ask(ScheduleRequest::Targets).await? {
-            Response::Schedules(ScheduleAnswer::Targets(targets)) => Ok(targets),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ScheduleRequest::Targets).await
     }
 
     /// Defines, replaces or removes a backup target.
     pub async fn set_target(self, name: &str, target: Option<Target>) -> Result<(), RequestError> {
-        self.ask(ScheduleRequest::SetTarget { name: name.into(), target }).await.map(drop)
+        self.ask::<Response>(ScheduleRequest::SetTarget { name: name.into(), target }).await.map(drop)
     }
 
     /// The targets with their repositories and terms, as of one instant. `None` below feature level 6.
     pub async fn target_states(self) -> Result<Option<BTreeMap<String, TargetState>>, RequestError> {
-        match self.ask_if_available(ScheduleRequest::TargetStates).await? {
-            Some(Response::Schedules(ScheduleAnswer::TargetStates(all))) => Ok(Some(all)),
-            Some(other) => Err(unexpected(&other)),
-            None => Ok(None),
-        }
+        self.ask_if_available(ScheduleRequest::TargetStates).await
     }
 
     /// Defines or replaces a backup target with its terms. Needs feature level 6.
     pub async fn define_target(self, name: &str, target: Target, terms: Terms) -> Result<(), RequestError> {
-        self.ask(ScheduleRequest::DefineTarget { name: name.into(), target, terms }).await.map(drop)
+        self.ask::<Response>(ScheduleRequest::DefineTarget { name: name.into(), target, terms }).await.map(drop)
     }
 
     /// What the cluster remembers under any of a place's names. `None` below feature level 6.
     pub async fn place(self, names: &[PlaceId]) -> Result<Option<PlaceMemory>, RequestError> {
-        match self.ask_if_available(ScheduleRequest::Place(names.into())).await? {
-            Some(Response::Schedules(ScheduleAnswer::Place(memory))) => Ok(Some(memory)),
-            Some(other) => Err(unexpected(&other)),
-            None => Ok(None),
-        }
+        self.ask_if_available(ScheduleRequest::Place(names.into())).await
     }
 
     /// Makes a place and its target remember a repository. Needs feature level 6.
     pub async fn use_repository(self, used: RepositoryUse) -> Result<(), RequestError> {
-        self.ask(ScheduleRequest::UseRepository(used)).await.map(drop)
+        self.ask::<Response>(ScheduleRequest::UseRepository(used)).await.map(drop)
     }
 
     /// The id of the repository that each target remembers.
     pub async fn repositories(self) -> Result<BTreeMap<String, String>, RequestError> {
-        match self.ask(ScheduleRequest::Repositories).await? {
-            Response::Schedules(ScheduleAnswer::Repositories(all)) => Ok(all),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ScheduleRequest::Repositories).await
     }
 
     /// Makes a target forget its repository. The scheduler may also make it remember one.
@@ -99,20 +85,17 @@ impl<'a> Schedules<'a> {
         target: Target,
         repository: Option<String>,
     ) -> Result<(), RequestError> {
-        self.ask(ScheduleRequest::SetRepository { name: name.into(), target, repository }).await.map(drop)
+        self.ask::<Response>(ScheduleRequest::SetRepository { name: name.into(), target, repository }).await.map(drop)
     }
 
     /// The tasks that belong to targets.
     pub async fn of_targets(self) -> Result<Vec<TaskStatus>, RequestError> {
-        match self.ask(ScheduleRequest::TargetTasks).await? {
-            Response::Schedules(ScheduleAnswer::Tasks(all)) => Ok(all),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ScheduleRequest::TargetTasks).await
     }
 
     /// Sets or clears a task of a target.
     pub async fn set_target_task(self, name: &str, task: Task, rules: Option<String>) -> Result<(), RequestError> {
-        self.ask(ScheduleRequest::SetTargetTask { name: name.into(), task, rules }).await.map(drop)
+        self.ask::<Response>(ScheduleRequest::SetTargetTask { name: name.into(), task, rules }).await.map(drop)
     }
 
     /// All standbys, by volume id.
@@ -135,100 +118,81 @@ impl<'a> Schedules<'a> {
 
     /// Makes a volume a standby, or changes a standby's settings.
     pub async fn follow(self, volume: VolumeId, labels_version: u64, following: Following) -> Result<(), RequestError> {
-        self.change(volume, StandbyChange::Follow { labels_version, following }).await.map(drop)
+        self.change::<Response>(volume, StandbyChange::Follow { labels_version, following }).await.map(drop)
     }
 
     /// Stops and fences a standby's follower, and then promotes it. Returns its point, unless it is promoted already.
     pub async fn promote(self, status: &StandbyStatus) -> Result<Option<Point>, RequestError> {
         let volume = status.volume;
         let number = status.standby.number;
-        self.change(volume, StandbyChange::Stop { number }).await?;
-        match self.change(volume, StandbyChange::Promote { number }).await? {
-            Response::Schedules(ScheduleAnswer::Promoted(point)) => Ok(point),
-            other => Err(unexpected(&other)),
-        }
+        self.change::<Response>(volume, StandbyChange::Stop { number }).await?;
+        self.change(volume, StandbyChange::Promote { number }).await
     }
 
     /// Makes a standby that its follower has not changed an ordinary volume again.
     pub async fn cancel(self, status: &StandbyStatus) -> Result<(), RequestError> {
-        self.change(status.volume, StandbyChange::Cancel { number: status.standby.number }).await.map(drop)
+        self.change::<Response>(status.volume, StandbyChange::Cancel { number: status.standby.number }).await.map(drop)
     }
 
     /// For the scheduler: fences what earlier attempts of a follower have left, and begins a new one.
     pub async fn begin_attempt(self, status: &StandbyStatus) -> Result<Attempt, RequestError> {
         let begin = || self.change(status.volume, StandbyChange::Begin { number: status.standby.number });
-        let answer = match begin().await {
+        match begin().await {
             Err(RequestError::Refused(MetadataError::Busy { .. })) => {
-                self.change(status.volume, StandbyChange::Fence).await?;
-                begin().await?
+                self.change::<Response>(status.volume, StandbyChange::Fence).await?;
+                begin().await
             }
-            answer => answer?,
-        };
-        match answer {
-            Response::Schedules(ScheduleAnswer::Attempt(attempt)) => Ok(attempt),
-            other => Err(unexpected(&other)),
+            answer => answer,
         }
     }
 
     /// For the scheduler: ends a follower's attempt.
     pub async fn reach(self, volume: VolumeId, point: Point) -> Result<(), RequestError> {
-        self.change(volume, StandbyChange::Reach(point)).await.map(drop)
+        self.change::<Response>(volume, StandbyChange::Reach(point)).await.map(drop)
     }
 
     /// For the scheduler: the open runs that have waited longest.
     pub async fn jobs(self) -> Result<Vec<Job>, RequestError> {
-        match self.ask(ScheduleRequest::Jobs).await? {
-            Response::Schedules(ScheduleAnswer::Jobs(jobs)) => Ok(jobs),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ScheduleRequest::Jobs).await
     }
 
     /// For the scheduler: closes a run.
     pub async fn finish(self, job: &Job, outcome: Outcome) -> Result<(), RequestError> {
         let request = ScheduleRequest::Finish { volume: job.volume, task: job.task, number: job.run.number, outcome };
-        self.ask(request).await.map(drop)
+        self.ask::<Response>(request).await.map(drop)
     }
 
     /// For the scheduler: the purged volumes that had a schedule.
     pub async fn purged(self) -> Result<Vec<VolumeId>, RequestError> {
-        match self.ask(ScheduleRequest::Purged).await? {
-            Response::Schedules(ScheduleAnswer::Purged(volumes)) => Ok(volumes),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ScheduleRequest::Purged).await
     }
 
     /// For the scheduler: a purged volume has no scheduled snapshot left.
     pub async fn forget(self, volume: VolumeId) -> Result<(), RequestError> {
-        self.ask(ScheduleRequest::Forget { volume }).await.map(drop)
+        self.ask::<Response>(ScheduleRequest::Forget { volume }).await.map(drop)
     }
 
     async fn page(self, after: VolumeId) -> Result<Vec<TaskStatus>, RequestError> {
-        match self.ask(ScheduleRequest::List { after }).await? {
-            Response::Schedules(ScheduleAnswer::Tasks(page)) => Ok(page),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ScheduleRequest::List { after }).await
     }
 
     async fn standby_page(self, after: VolumeId) -> Result<Vec<StandbyStatus>, RequestError> {
-        match self.ask(ScheduleRequest::Standbys { after }).await? {
-            Response::Schedules(ScheduleAnswer::Standbys(page)) => Ok(page),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(ScheduleRequest::Standbys { after }).await
     }
 
-    async fn change(self, volume: VolumeId, change: StandbyChange) -> Result<Response, RequestError> {
+    async fn change<R: Reply>(self, volume: VolumeId, change: StandbyChange) -> Result<R, RequestError> {
         self.ask(ScheduleRequest::ChangeStandby { volume, change }).await
     }
 
     /// `None` if the cluster lacks the request's feature.
-    async fn ask_if_available(self, request: ScheduleRequest) -> Result<Option<Response>, RequestError> {
+    async fn ask_if_available<R: Reply>(self, request: ScheduleRequest) -> Result<Option<R>, RequestError> {
         match self.ask(request).await {
             Err(RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) => Ok(None),
             answer => answer.map(Some),
         }
     }
 
-    async fn ask(self, request: ScheduleRequest) -> Result<Response, RequestError> {
-        self.cluster.request(ShardId::CLUSTER, Request::Schedule(Box::new(request)), self.timeout).await
+    async fn ask<R: Reply>(self, request: ScheduleRequest) -> Result<R, RequestError> {
+        self.cluster.ask(Request::Schedule(Box::new(request)), self.timeout).await
     }
 }

@@ -5,6 +5,7 @@ use holdfast_types::{ShardId, VolumeId, escape};
 use holdfast_wire::family::Held;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::reply::Reply;
 use holdfast_wire::snapshot::{
     FLUSH_TIMEOUT, NewGroup, NewSnapshot, PAUSE_TIMEOUT, Snapshot, SnapshotRequest, check_members,
 };
@@ -57,7 +58,7 @@ impl<'a> Snapshots<'a> {
         let volumes = records.iter().map(|record| record.id).collect();
         let new = NewGroup { volumes, name: name.into(), labels, nonce: nonce() };
         new.check().map_err(invalid)?;
-        self.ask(SnapshotRequest::CheckGroup(new.clone())).await?;
+        self.ask::<Response>(SnapshotRequest::CheckGroup(new.clone())).await?;
         self.take(SnapshotRequest::CreateGroup(new), records.len()).await
     }
 
@@ -66,7 +67,7 @@ impl<'a> Snapshots<'a> {
         let patient = Self { timeout: self.timeout + FLUSH_TIMEOUT + PAUSE_TIMEOUT, ..self };
         match patient.ask(request).await? {
             Response::Snapshots(taken) if taken.len() == count => Ok(taken),
-            other => Err(unexpected(&other)),
+            other => Err(other.unexpected().into()),
         }
     }
 
@@ -91,10 +92,7 @@ impl<'a> Snapshots<'a> {
     ) -> Result<Vec<Snapshot>, RequestError> {
         let volume = volume.map(str::to_owned);
         let name = name.map(str::to_owned);
-        match self.ask(SnapshotRequest::List { volume, name, after }).await? {
-            Response::Snapshots(page) => Ok(page),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(SnapshotRequest::List { volume, name, after }).await
     }
 
     /// The snapshot `volume@name`, if it exists.
@@ -110,7 +108,7 @@ impl<'a> Snapshots<'a> {
 
     /// Deletes a snapshot, if it still exists. It must not be mounted.
     pub async fn delete(self, snapshot: VolumeId) -> Result<(), RequestError> {
-        self.ask(SnapshotRequest::Delete { snapshot }).await.map(drop)
+        self.ask::<Response>(SnapshotRequest::Delete { snapshot }).await.map(drop)
     }
 
     /// Creates a volume with the contents of a snapshot.
@@ -123,22 +121,19 @@ impl<'a> Snapshots<'a> {
         labels: Labels,
     ) -> Result<VolumeRecord, RequestError> {
         let request = SnapshotRequest::Clone { snapshot, name: name.into(), limits, open, labels, nonce: nonce() };
-        match self.ask(request).await? {
-            Response::Volume(record) => Ok(record),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(request).await
     }
 
     /// Gives a snapshot's volume its contents back. The volume must not be mounted.
     pub async fn roll_back(self, snapshot: &Snapshot) -> Result<(), RequestError> {
         // The volume may have been undeleted under another name.
-        let current = match self.cluster.request(ShardId::CLUSTER, Request::ListVolumes, self.timeout).await? {
-            Response::Volumes(all) => all.into_iter().find(|record| record.id == snapshot.source),
-            other => return Err(unexpected(&other)),
-        };
+        let all: Vec<VolumeRecord> = self.cluster.ask(Request::ListVolumes, self.timeout).await?;
+        let current = all.into_iter().find(|record| record.id == snapshot.source);
         let labels_version =
             self.volume(current.as_ref().map_or(&snapshot.volume, |record| &record.name)).await?.labels_version;
-        self.ask(SnapshotRequest::Rollback { snapshot: snapshot.id, labels_version, nonce: nonce() }).await.map(drop)
+        self.ask::<Response>(SnapshotRequest::Rollback { snapshot: snapshot.id, labels_version, nonce: nonce() })
+            .await
+            .map(drop)
     }
 
     /// Surveys the space that each member of a family alone holds. `None` if that takes longer than `patience`.
@@ -148,9 +143,8 @@ impl<'a> Snapshots<'a> {
         loop {
             let age_ms_max = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             match self.ask(SnapshotRequest::Measure { family, age_ms_max }).await? {
-                Response::Held(None) if started.elapsed() < patience => tokio::time::sleep(pause).await,
-                Response::Held(held) => return Ok(held),
-                other => return Err(unexpected(&other)),
+                None if started.elapsed() < patience => tokio::time::sleep(pause).await,
+                held => return Ok(held),
             }
             pause = (pause * 2).min(POLL_MAX);
         }
@@ -158,14 +152,11 @@ impl<'a> Snapshots<'a> {
 
     async fn volume(self, name: &str) -> Result<VolumeFacts, RequestError> {
         let request = Request::DescribeVolume { name: name.into() };
-        match self.cluster.request(ShardId::CLUSTER, request, self.timeout).await? {
-            Response::VolumeFacts(mut one) if one.len() == 1 => Ok(one.remove(0)),
-            other => Err(unexpected(&other)),
-        }
+        self.cluster.ask(request, self.timeout).await
     }
 
-    async fn ask(self, request: SnapshotRequest) -> Result<Response, RequestError> {
-        self.cluster.request(request.shard(), Request::Snapshot(Box::new(request)), self.timeout).await
+    async fn ask<R: Reply>(self, request: SnapshotRequest) -> Result<R, RequestError> {
+        self.cluster.ask(Request::Snapshot(Box::new(request)), self.timeout).await
     }
 }
 
@@ -192,8 +183,4 @@ fn invalid(reason: String) -> RequestError {
 pub(crate) fn nonce() -> u128 {
     let half = || u128::from(RandomState::new().hash_one(0));
     half() << 64 | half()
-}
-
-fn unexpected(response: &Response) -> RequestError {
-    RequestError::Malformed(format!("unexpected answer to a request about snapshots: {response:?}"))
 }

@@ -10,6 +10,7 @@ use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::{Placement, Pools};
 use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Snapshot};
+use holdfast_wire::upgrade::ClusterStatusV2;
 use holdfast_wire::volume::{Labels, Limits, VolumeFacts};
 use std::future::Future;
 use std::time::Duration;
@@ -217,22 +218,13 @@ impl From<RequestError> for Refusal {
     }
 }
 
-fn odd<T>(answer: &Response) -> Result<T, Refusal> {
-    Err(Refusal::Odd(format!("unexpected answer from the leader: {answer:?}")))
-}
-
 async fn facts(cluster: &holdfast_client::Cluster, request: Request) -> Result<Vec<VolumeFacts>, Refusal> {
-    match cluster.request(ShardId::CLUSTER, request, PATIENCE).await? {
-        Response::VolumeFacts(facts) => Ok(facts),
-        other => odd(&other),
-    }
+    Ok(cluster.ask(request, PATIENCE).await?)
 }
 
 async fn volume(cluster: &holdfast_client::Cluster, request: Request) -> Result<(), Refusal> {
-    match cluster.request(ShardId::CLUSTER, request, PATIENCE).await? {
-        Response::Volume(_) | Response::Done => Ok(()),
-        other => odd(&other),
-    }
+    cluster.request(request, PATIENCE).await?;
+    Ok(())
 }
 
 /// The labels of a snapshot that fences silent mounts. An orchestrator promises only crash consistency, and would retry
@@ -256,7 +248,7 @@ impl Cluster for holdfast_client::Cluster {
         placement: &Placement,
     ) -> Result<(), Refusal> {
         let request = create_volume(name.into(), limits, open, labels, placement);
-        self.request(ShardId::CLUSTER, request, PATIENCE).await?;
+        self.request(request, PATIENCE).await?;
         Ok(())
     }
 
@@ -301,10 +293,10 @@ impl Cluster for holdfast_client::Cluster {
     async fn delete(&self, seen: &VolumeFacts) -> Result<bool, Refusal> {
         let name = seen.record.name.clone();
         let seen = Some((seen.record.id, seen.labels_version));
-        match self.request(ShardId::CLUSTER, Request::DeleteVolume { name, seen }, PATIENCE).await? {
+        match self.request(Request::DeleteVolume { name, seen }, PATIENCE).await? {
             Response::Done => Ok(true),
             Response::VolumeFacts(_) => Ok(false),
-            other => odd(&other),
+            other => Err(Refusal::Odd(other.unexpected().to_string())),
         }
     }
 
@@ -344,10 +336,7 @@ impl Cluster for holdfast_client::Cluster {
         let instance = instance.to_owned();
         let generation = InstanceGeneration(generation);
         let request = Request::RaiseGeneration { volume: of, instance, generation };
-        match self.request(of.shard(), request, FENCE_TIMEOUT).await? {
-            Response::Done => Ok(()),
-            other => odd(&other),
-        }
+        Ok(self.ask(request, FENCE_TIMEOUT).await?)
     }
 
     async fn publish(
@@ -359,7 +348,7 @@ impl Cluster for holdfast_client::Cluster {
         text: String,
     ) -> Result<(), Refusal> {
         let request = Request::PublishVolume { volume, node: node.into(), publication, if_label: Some((key, text)) };
-        self.request(ShardId::CLUSTER, request, FENCE_TIMEOUT).await?;
+        self.request(request, FENCE_TIMEOUT).await?;
         Ok(())
     }
 
@@ -370,24 +359,20 @@ impl Cluster for holdfast_client::Cluster {
     }
 
     async fn health(&self) -> Result<Health, Refusal> {
-        match self.request(ShardId::CLUSTER, Request::StatusV2, PATIENCE).await {
-            Ok(Response::StatusV2(status)) => {
-                status.extensions.get().ok().flatten().map_or_else(|| odd(&Response::StatusV2(status)), Ok)
-            }
-            Ok(other) => odd(&other),
-            Err(error) => Err(error.into()),
-        }
+        let status: ClusterStatusV2 = self.ask(Request::StatusV2, PATIENCE).await?;
+        status
+            .extensions
+            .get()
+            .ok()
+            .flatten()
+            .ok_or_else(|| Refusal::Odd("the leader has not reported the cluster's health".into()))
     }
 
     async fn status(&self) -> Result<ClusterStatus, Refusal> {
-        match self.request(ShardId::CLUSTER, Request::Status, PATIENCE).await? {
-            Response::Status(status) => {
-                // A long-running plugin must find servers that joined after it read its cluster file.
-                let present = status.metadata.iter().filter(|server| server.place != ServerPlace::Gone);
-                self.learn(&present.map(|server| (server.id, server.address.clone())).collect());
-                Ok(*status)
-            }
-            other => odd(&other),
-        }
+        let status: ClusterStatus = self.ask(Request::Status, PATIENCE).await?;
+        // A long-running plugin must find servers that joined after it read its cluster file.
+        let present = status.metadata.iter().filter(|server| server.place != ServerPlace::Gone);
+        self.learn(&present.map(|server| (server.id, server.address.clone())).collect());
+        Ok(status)
     }
 }

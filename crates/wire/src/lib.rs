@@ -32,7 +32,7 @@ pub use operations::{
     admin, encryption, events, health, hosts, launch, metadata_copy, revocations, shards, traffic, upgrade,
 };
 pub use schedules::{repositories, rival, rules_change, run_error, schedule, scheduler, standby};
-pub use service::{compat, control, metadata, outside_writer, peer, permission, referral};
+pub use service::{compat, control, metadata, outside_writer, peer, permission, referral, reply, route};
 pub use sessions::{end_reason, footprint, growth, guard, lease, lock, open, overwrites, predecessor, replay};
 pub use storage::{
     audit, chunk, copy, disk_use, envelope, evidence, fences, group, inventory, loss, map, patch, quorum,

@@ -87,7 +87,7 @@ impl Issuer {
     }
 
     async fn ask(&self, request: Request) -> Result<Response, Error> {
-        Ok(self.volumes.cluster().request(ShardId::CLUSTER, request, PATIENCE).await?)
+        Ok(self.volumes.cluster().request(request, PATIENCE).await?)
     }
 
     /// The cluster's authorities if it can issue credentials, and otherwise the command that it waits for.

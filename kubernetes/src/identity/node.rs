@@ -250,6 +250,6 @@ impl NodeIdentity {
 
 /// Whether the cluster refuses a request that every valid node plugin may make. No volume has that name.
 async fn is_refused(cluster: &Cluster) -> bool {
-    let answer = cluster.request(ShardId::CLUSTER, Request::DescribeVolume { name: "/".into() }, CHECK).await;
+    let answer = cluster.request(Request::DescribeVolume { name: "/".into() }, CHECK).await;
     matches!(answer, Err(RequestError::Refused(MetadataError::Denied { .. })))
 }

@@ -45,7 +45,7 @@ pub(crate) fn admit(
     unable: Option<MetadataError>,
 ) -> Result<(), MetadataError> {
     let request = &envelope.request;
-    match check_role(cluster, from, <&'static str>::from(request), request.roles()) {
+    match check_role(cluster, from, <&'static str>::from(request), request.route().roles) {
         // A follower that is cut off may never learn of the credential, so it sends the caller on.
         Err(unknown @ MetadataError::Unavailable { .. }) => return Err(unable.unwrap_or(unknown)),
         other => other?,

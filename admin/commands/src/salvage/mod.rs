@@ -8,7 +8,7 @@
 
 mod source;
 
-use crate::common::{SERVER_TIMEOUT, ask_map, unexpected_response};
+use crate::common::{SERVER_TIMEOUT, ask_map};
 use crate::lost::{self, Cause, GivenUpPages, LostFile};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use holdfast_metadata_server::health::disk_subject;
 use holdfast_storage_server::offers::{self, Marked, Offer};
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, ClusterId, GroupId, MemberId, NodeId, VolumeId, escape, readable};
-use holdfast_wire::admin::{AdminAnswer, AdminRequest, DamagedChunk};
+use holdfast_wire::admin::{InodeVersions, AdminAnswer, AdminRequest, DamagedChunk};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use holdfast_wire::family::Readers;
 use holdfast_wire::map::ClusterMap;
@@ -266,10 +266,7 @@ impl Round {
     /// Whether a chunk's file may have holes, in any volume or snapshot.
     async fn may_have_holes(&self, chunk: ChunkKey) -> Result<bool> {
         let request = Request::InspectVersions { inodes: vec![(chunk.volume, chunk.inode)] };
-        let found = match self.cluster.request(chunk.volume.shard(), request, SERVER_TIMEOUT).await? {
-            Response::InodeVersions(found) => found,
-            other => return unexpected_response(&other),
-        };
+        let found: InodeVersions = self.cluster.ask(request, SERVER_TIMEOUT).await?;
         let has_chunk = |(generation, end)| generation == chunk.generation && end > 0;
         Ok(found.inodes.iter().flatten().any(|(_, facts)| facts.content.is_some_and(has_chunk) && facts.whole == 0))
     }

@@ -5,7 +5,7 @@ mod survey;
 pub use survey::Survey;
 pub(crate) use survey::mount_builds;
 
-use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status_v2, ask_upgrade, print_table, unexpected_response};
+use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status_v2, ask_upgrade, print_table};
 use crate::confirm::Prompt;
 use crate::output::Output;
 use anyhow::{Context, Result, bail, ensure};
@@ -116,9 +116,8 @@ async fn raise(cluster: &Cluster, from: Level, to: Level, prompt: Prompt) -> Res
     }
     prompt.ask(&consequence).context("not finalized")?;
     // The leader checks the servers again and makes the final decision.
-    match cluster.request(ShardId::CLUSTER, Request::RaiseLevel { to }, LEADER_TIMEOUT).await {
-        Ok(Response::Done) => Ok(()),
-        Ok(other) => unexpected_response(&other),
+    match cluster.ask(Request::RaiseLevel { to }, LEADER_TIMEOUT).await {
+        Ok(()) => Ok(()),
         Err(RequestError::Refused(MetadataError::Invalid { reason })) => bail!("cannot finalize: {reason}"),
         Err(error) => Err(error).context("the upgrade may not be finalized; see `holdfast admin upgrade status`"),
     }

@@ -32,7 +32,7 @@ async fn follow_map(host_dir: &HostDir, cluster: &Cluster, goes_on: impl Fn() ->
     let mut have = MapVersion(0);
     while goes_on() {
         let request = metadata::Request::GetMap { have, wait: false };
-        match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await {
+        match cluster.request(request, LEADER_TIMEOUT).await {
             Ok(Response::Map(MapUpdate::Full(map))) if !map.servers.is_empty() => {
                 cluster.learn(&map.servers);
                 match list_servers(host_dir, &map.servers) {

@@ -134,10 +134,7 @@ fn name_former_servers(host_dir: &HostDir, record: &Record) {
 }
 
 async fn status(cluster: &Cluster) -> Result<ClusterStatusV2> {
-    match cluster.request(ShardId::CLUSTER, Request::StatusV2, LEADER_TIMEOUT).await? {
-        Response::StatusV2(status) => Ok(*status),
-        other => bail!("the leader has sent an unexpected response: {other:?}"),
-    }
+    Ok(cluster.ask(Request::StatusV2, LEADER_TIMEOUT).await?)
 }
 
 /// This host's directories. It tells which of them wait, so that no server uses them.

@@ -21,8 +21,7 @@ pub const STRANDED: &str = "Start its node with that disk, or run `holdfast host
 pub async fn refuse_loss(host_dir: &HostDir, node: NodeId, disks: impl IntoIterator<Item = DiskId>) -> Result<()> {
     let cluster = Cluster::connect(&host_dir.cluster_file()?)?;
     // Without a leader no drain completes. A host that is out already is judged by the registrar's answer.
-    let Ok(Response::StatusV2(status)) = cluster.request(ShardId::CLUSTER, Request::StatusV2, LEADER_TIMEOUT).await
-    else {
+    let Ok(Response::StatusV2(status)) = cluster.request(Request::StatusV2, LEADER_TIMEOUT).await else {
         return Ok(());
     };
     check(&status.extensions.get::<Health>()?.unwrap_or_default().findings, node, disks)

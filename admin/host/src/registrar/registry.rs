@@ -137,14 +137,11 @@ impl<'a> Registry<'a> {
     }
 
     pub async fn request(&self, request: Request) -> Result<Response, RequestError> {
-        self.cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await
+        self.cluster.request(request, LEADER_TIMEOUT).await
     }
 
     pub async fn status(&self) -> Result<ClusterStatusV2> {
-        match self.request(Request::StatusV2).await? {
-            Response::StatusV2(status) => Ok(*status),
-            other => bail!("the leader sent an unexpected response: {other:?}"),
-        }
+        Ok(self.cluster.ask(Request::StatusV2, LEADER_TIMEOUT).await?)
     }
 
     /// Sends a request that is answered with the roster's version.
@@ -152,7 +149,7 @@ impl<'a> Registry<'a> {
         match self.request(Request::Hosts(request)).await? {
             Response::Hosts(HostAnswer::Version(version)) => Ok(version),
             Response::Hosts(HostAnswer::Outdated) => bail!(Failure::Busy("the list of hosts has just changed".into())),
-            other => bail!("the leader sent an unexpected response: {other:?}"),
+            other => Err(other.unexpected().into()),
         }
     }
 
@@ -213,7 +210,7 @@ impl<'a> Registry<'a> {
         let request = HostRequest::Read { registrar: self.nonce, silent: self.silent.keys().copied().collect() };
         match self.request(Request::Hosts(request)).await? {
             Response::Hosts(HostAnswer::Reading(reading)) => Ok(*reading),
-            other => bail!("the leader sent an unexpected response: {other:?}"),
+            other => Err(other.unexpected().into()),
         }
     }
 

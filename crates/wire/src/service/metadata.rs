@@ -6,7 +6,7 @@
 //! | 1, the volumes | attaching, renewals, events, names and attributes |
 //!
 //! A client sends a request to the presumed leader. Any other server answers [`MetadataError::NotLeader`] with a hint.
-//! [`crate::permission`] says who may send each request.
+//! [`crate::route`] says where each request goes and who may send it.
 
 use crate::admin::{ServerPlace, StoragePlace};
 use crate::credential::{Credential, CredentialId, MapAccess, NewCredential, Publication};
@@ -88,7 +88,7 @@ pub enum Request {
         /// Hold the answer until there is a newer map, or answer `Unchanged` shortly before the deadline.
         wait: bool,
     },
-    /// A storage node reports that it is alive, its disks' incarnations, and its map version. Answer: `Heard`.
+    /// No longer sent. It keeps the numbers of the later variants, and counts as a `HeartbeatV2` without extensions.
     Heartbeat(Heartbeat),
     /// A primary asks to mark a syncing member in sync, as it has every settled operation durably. Answer: `View`.
     Promote {
@@ -270,7 +270,7 @@ pub enum Request {
     },
 
     // ---- protocol level 2, shard 0 ----
-    /// `Heartbeat` with extensions. Answer: `HeardV2`.
+    /// A storage node reports that it is alive, its disks' incarnations, and its map version. Answer: `HeardV2`.
     HeartbeatV2 {
         /// What level 1 carries.
         heartbeat: Heartbeat,
@@ -544,7 +544,7 @@ pub enum Response {
         version: MapVersion,
     },
     Map(MapUpdate),
-    /// Acknowledges a heartbeat.
+    /// No longer sent. It keeps the numbers of the later variants.
     Heard {
         /// The newest map version.
         version: MapVersion,

@@ -7,3 +7,5 @@ pub mod outside_writer;
 pub mod peer;
 pub mod permission;
 pub mod referral;
+pub mod reply;
+pub mod route;

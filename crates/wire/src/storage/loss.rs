@@ -83,16 +83,6 @@ pub enum LossRequest {
     },
 }
 
-impl LossRequest {
-    /// The shard that answers it.
-    pub fn shard(&self) -> ShardId {
-        match self {
-            Self::Marked { .. } => ShardId::CLUSTER,
-            Self::AcceptZeros { volume, .. } => volume.shard(),
-        }
-    }
-}
-
 /// The replicas that are neither discarded nor resynced, because they have blocks that their groups have given up. Each
 /// primary reports those of its group: an extension of the heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

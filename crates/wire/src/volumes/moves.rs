@@ -175,13 +175,3 @@ pub enum MoveRequest {
 
 /// Instances, each with its lowest admitted generation.
 pub type Generations = Vec<(String, InstanceGeneration)>;
-
-impl MoveRequest {
-    /// The shard that answers it.
-    pub fn shard(&self) -> ShardId {
-        match self {
-            Self::Generations { volume } => volume.shard(),
-            Self::List | Self::Begin { .. } | Self::Change { .. } => ShardId::CLUSTER,
-        }
-    }
-}

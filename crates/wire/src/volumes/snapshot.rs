@@ -285,24 +285,6 @@ pub enum SnapshotRequest {
     SealGroup(Vec<Seal>),
 }
 
-impl SnapshotRequest {
-    /// The shard that answers it.
-    pub fn shard(&self) -> ShardId {
-        match self {
-            Self::Create(new) => new.volume.shard(),
-            Self::Measure { family, .. } => family.shard(),
-            Self::CreateGroup(new) => new.shard(),
-            Self::Seal(_)
-            | Self::List { .. }
-            | Self::Delete { .. }
-            | Self::Clone { .. }
-            | Self::Rollback { .. }
-            | Self::CheckGroup(_)
-            | Self::SealGroup(_) => ShardId::CLUSTER,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

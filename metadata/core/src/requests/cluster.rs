@@ -46,10 +46,9 @@ pub(crate) enum ClusterRequest {
         wait: bool,
         form: ReplyForm,
     },
-    /// At protocol level 1 a heartbeat has no `extensions`, and neither has its reply.
     Heartbeat {
         heartbeat: Heartbeat,
-        extensions: Option<Extensions>,
+        extensions: Extensions,
     },
     Status(ReplyForm),
     RaiseLevel {

@@ -1,4 +1,4 @@
-//! Request routing, the checks that need no state, and the translation into the requests that the leaders see.
+//! The checks of requests that need no state, and the translation into the requests that the leaders see.
 
 pub(crate) mod cluster;
 pub(crate) mod translation;
@@ -17,11 +17,12 @@ use holdfast_wire::volume::check_new_volume_name;
 
 /// Checks a request before any shard sees it. These rules may tighten, unlike those of `apply`, which replays old logs.
 pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), String> {
+    let serving = request.route().shard;
     match request {
-        _ if shard_of(request).map_or(!shard.holds_volumes(), |serving| serving.slot() != shard.slot()) => {
+        _ if serving.map_or(!shard.holds_volumes(), |serving| serving.slot() != shard.slot()) => {
             Err(format!("metadata shard {} does not serve this kind of request", shard.0))
         }
-        _ if shard_of(request).is_some_and(|serving| serving != shard) => {
+        _ if serving.is_some_and(|serving| serving != shard) => {
             Err(format!("this request belongs to another metadata shard than {}", shard.0))
         }
         Request::CreateVolume { name, .. } => check_new_volume_name(name),
@@ -88,75 +89,4 @@ fn check_client(client: &ClientRecord) -> Result<(), String> {
         return Err("the host name or the mount point is too long".into());
     }
     Ok(())
-}
-
-/// The shard that answers a request. `None` if any shard of volumes answers it for its own sessions and inodes.
-pub(crate) fn shard_of(request: &Request) -> Option<ShardId> {
-    match request {
-        Request::Snapshot(request) => Some(request.shard()),
-        Request::Loss(request) => Some(request.shard()),
-        Request::Move(request) => Some(request.shard()),
-        Request::OpenSession { .. }
-        | Request::Browse(_)
-        | Request::FenceSession { .. }
-        | Request::GetMap { .. }
-        | Request::Heartbeat(_)
-        | Request::Promote { .. }
-        | Request::Evict { .. }
-        | Request::ReportGone { .. }
-        | Request::ReportUnresponsive { .. }
-        | Request::LeaveViews { .. }
-        | Request::LeadVolumes { .. }
-        | Request::ServerArrived { .. }
-        | Request::AddServer { .. }
-        | Request::AddToShard(_)
-        | Request::RemoveServer { .. }
-        | Request::AbandonShard { .. }
-        | Request::Hosts(_)
-        | Request::PlaceStorage { .. }
-        | Request::CreateVolume { .. }
-        | Request::CreateReplicated { .. }
-        | Request::CreateInPool { .. }
-        | Request::LabelVolume { .. }
-        | Request::SetOpenPolicy { .. }
-        | Request::DescribeVolume { .. }
-        | Request::DescribeVolumes { .. }
-        | Request::LimitVolume { .. }
-        | Request::DeleteVolume { .. }
-        | Request::ListDeleted { .. }
-        | Request::UndeleteVolume { .. }
-        | Request::PurgeVolume { .. }
-        | Request::SetRetention { .. }
-        | Request::Schedule(_)
-        | Request::ListVolumes
-        | Request::Status
-        | Request::HeartbeatV2 { .. }
-        | Request::StatusV2
-        | Request::GetMapV2 { .. }
-        | Request::CreateCredential(_)
-        | Request::ListCredentials { .. }
-        | Request::RevokeCredential { .. }
-        | Request::PublishVolume { .. }
-        | Request::BindSession { .. }
-        | Request::RecoverGroups { .. }
-        | Request::RaiseLevel { .. } => Some(ShardId::CLUSTER),
-        Request::Attach { volume, .. } => Some(volume.id.shard()),
-        Request::Resume(resume) | Request::ResumeV2(resume, _) => Some(resume.volume.id.shard()),
-        Request::RaiseGeneration { volume, .. }
-        | Request::ListHolders { volume, .. }
-        | Request::ListLocks { volume, .. } => Some(volume.shard()),
-        Request::InspectInodes { inodes } | Request::InspectVersions { inodes } => {
-            inodes.first().map(|(volume, _)| volume.shard())
-        }
-        Request::ReportUses(_)
-        | Request::ListResumable
-        | Request::AwaitRevocation { .. }
-        | Request::EndSession { .. }
-        | Request::EndPredecessor(_)
-        | Request::Detach
-        | Request::Renew { .. }
-        | Request::ReleaseVolume { .. }
-        | Request::Query(_)
-        | Request::Mutate(_) => None,
-    }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! * A translation depends on no state, and loses nothing that decides the command or the form of the reply.
-//! * It is for the kind of shard that `shard_of` names.
+//! * It is for the kind of shard that `Request::route` names.
 
 use super::cluster::{
     AccessRequest, CatalogRequest, ClusterRequest, MovesRequest, ReplyForm, ServerRequest, ViewRequest,
@@ -47,10 +47,10 @@ pub(crate) fn translate(request: Request) -> Translated {
         }
         Request::GetMap { have, wait } => Cluster(ClusterRequest::GetMap { have, wait, form: ReplyForm::Plain }),
         Request::GetMapV2 { have, wait } => Cluster(ClusterRequest::GetMap { have, wait, form: ReplyForm::Extended }),
-        Request::Heartbeat(heartbeat) => Cluster(ClusterRequest::Heartbeat { heartbeat, extensions: None }),
-        Request::HeartbeatV2 { heartbeat, extensions } => {
-            Cluster(ClusterRequest::Heartbeat { heartbeat, extensions: Some(extensions) })
+        Request::Heartbeat(heartbeat) => {
+            Cluster(ClusterRequest::Heartbeat { heartbeat, extensions: Default::default() })
         }
+        Request::HeartbeatV2 { heartbeat, extensions } => Cluster(ClusterRequest::Heartbeat { heartbeat, extensions }),
         Request::Status => Cluster(ClusterRequest::Status(ReplyForm::Plain)),
         Request::StatusV2 => Cluster(ClusterRequest::Status(ReplyForm::Extended)),
         Request::Resume(resume) => in_session(SessionRequest::Resume { resume, footprint: None }),

@@ -25,9 +25,7 @@ const MAIN: VolumeId = VolumeId(1);
 type Answered = Result<Response, MetadataError>;
 
 fn ask(world: &mut World, from: Caller, session: SessionId, request: Request) -> Answered {
-    world
-        .call_as(from, envelope(crate::requests::shard_of(&request).unwrap_or(ShardId::VOLUMES), session, request))
-        .result
+    world.call_as(from, envelope(request.route().shard.unwrap_or(ShardId::VOLUMES), session, request)).result
 }
 
 fn outside(world: &mut World, from: Caller, request: Request) -> Answered {

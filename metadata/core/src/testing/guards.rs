@@ -20,11 +20,8 @@ const GROUP: GroupId = GroupId(0);
 
 /// Sends a request once to a cluster with one server. Returns its result, if it has one after two ticks.
 fn once(world: &mut World, from: Caller, request: Request) -> Option<Result<Response, MetadataError>> {
-    let request = world.ask_as(
-        1,
-        from,
-        envelope(crate::requests::shard_of(&request).unwrap_or(ShardId::VOLUMES), SessionId::NONE, request),
-    );
+    let request =
+        world.ask_as(1, from, envelope(request.route().shard.unwrap_or(ShardId::VOLUMES), SessionId::NONE, request));
     world.run(2);
     world.take(request).map(|answer| answer.result)
 }

@@ -34,7 +34,7 @@ fn golden_requests() -> Vec<Request> {
             _ => None,
         }
     };
-    lines.filter_map(read).filter(|request: &Request| request.roles().has(Role::Mount)).collect()
+    lines.filter_map(read).filter(|request: &Request| request.route().roles.has(Role::Mount)).collect()
 }
 
 /// Replaces some of the numbers in a message: with small ones, which name things that exist, or with extremes.
@@ -95,7 +95,7 @@ fn lie(seed: u64, golden: &[Request], sent: &mut Vec<Envelope>) -> usize {
         let (which, times) = (prng.below(sessions.len() as u64) as usize, prng.below(12));
         let mut request = match distort(prng.pick(golden).clone(), times, &mut prng) {
             Request::Mutate(mutation) => world.mutation(sessions[which], mutation),
-            other => envelope(crate::requests::shard_of(&other).unwrap_or(ShardId::VOLUMES), sessions[which], other),
+            other => envelope(other.route().shard.unwrap_or(ShardId::VOLUMES), sessions[which], other),
         };
         if prng.chance(1, 8) {
             request = distort(request, 2, &mut prng);

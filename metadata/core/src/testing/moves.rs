@@ -41,7 +41,8 @@ fn facts(world: &World, name: &str) -> VolumeFacts {
 }
 
 fn send(world: &mut World, request: MoveRequest) -> Result<Response, MetadataError> {
-    world.call_as(Caller::Admin, envelope(request.shard(), SessionId::NONE, Request::Move(Box::new(request)))).result
+    let request = Request::Move(Box::new(request));
+    world.call_as(Caller::Admin, envelope(request.route().shard.unwrap(), SessionId::NONE, request)).result
 }
 
 fn replicas(replicas: u32) -> Destination {

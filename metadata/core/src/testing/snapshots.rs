@@ -23,7 +23,7 @@ const ROOT: InodeId = InodeId::ROOT;
 const VOLUMES: ShardId = ShardId::VOLUMES;
 
 pub(super) fn admin(world: &mut World, request: Request) -> Result<Response, MetadataError> {
-    let shard = if let Request::Snapshot(request) = &request { request.shard() } else { ShardId::CLUSTER };
+    let shard = request.route().shard.unwrap_or(ShardId::CLUSTER);
     world.call_as(Caller::Admin, envelope(shard, SessionId::NONE, request)).result
 }
 

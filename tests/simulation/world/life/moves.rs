@@ -58,7 +58,8 @@ pub(super) async fn move_volume(hands: &mut Hands, volume: &Member, destination:
 }
 
 async fn ask(hands: &mut Hands, request: MoveRequest) -> Result<Response, MetadataError> {
-    hands.ask(request.shard(), Request::Move(Box::new(request))).await
+    let request = Request::Move(Box::new(request));
+    hands.ask(request.route().shard.expect("it names its shard"), request).await
 }
 
 /// `None` if the volume is gone, is at its destination, or cannot go there.

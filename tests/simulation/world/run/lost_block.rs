@@ -172,8 +172,10 @@ impl<'a> Story<'a> {
 
     fn snapshot_and_clone(&mut self) -> Result<(), String> {
         let new = NewSnapshot { volume: self.volume, name: "s".into(), labels: Default::default(), nonce: 1 };
-        let mut ask =
-            |request: SnapshotRequest| self.sim.ask_now(request.shard(), Request::Snapshot(Box::new(request)));
+        let mut ask = |request: SnapshotRequest| {
+            let request = Request::Snapshot(Box::new(request));
+            self.sim.ask_now(request.route().shard.expect("it names its shard"), request)
+        };
         let snapshot = match ask(SnapshotRequest::Create(new))? {
             Response::Snapshots(one) if one.len() == 1 => one[0].id,
             other => return Err(unexpected(other)),

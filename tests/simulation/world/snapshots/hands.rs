@@ -160,7 +160,8 @@ impl Hands {
     }
 
     pub(crate) async fn ask_snapshots(&mut self, request: SnapshotRequest) -> Result<Response, MetadataError> {
-        self.ask(request.shard(), Request::Snapshot(Box::new(request))).await
+        let request = Request::Snapshot(Box::new(request));
+        self.ask(request.route().shard.expect("it names its shard"), request).await
     }
 
     /// Takes a snapshot. Returns `None` if the service has given up.

@@ -29,21 +29,20 @@ pub(super) struct Listeners<'a> {
 }
 
 impl Listeners<'_> {
-    /// Handles a heartbeat. At protocol level 1 it has no `extensions`.
     pub(super) fn hear(
         &mut self,
         cx: &mut ClusterContext<'_>,
         mut heartbeat: Heartbeat,
-        extensions: Option<Extensions>,
+        extensions: Extensions,
     ) -> Planned {
         cx.builds.admit(Caller::Storage(heartbeat.node), cx.replica.machine.level())?;
         let machine = &cx.replica.machine;
-        let evidence = extensions.as_ref().map_or(Ok(None), Extensions::get::<NodeEvidence>);
+        let evidence = extensions.get::<NodeEvidence>();
         let evidence = evidence.map_err(|error| MetadataError::Invalid { reason: error.to_string() })?;
-        if let Some(extensions) = extensions.as_ref().filter(|it| is_ahead(machine, evidence.as_ref(), it)) {
-            return Ok(Plan::Read(Read::Ahead(Box::new((heartbeat, extensions.clone())))));
+        if is_ahead(machine, evidence.as_ref(), &extensions) {
+            return Ok(Plan::Read(Read::Ahead(Box::new((heartbeat, extensions)))));
         }
-        let mut extras = extensions.as_ref().map(Extras::of).unwrap_or_default();
+        let mut extras = Extras::of(&extensions);
         extras.refused_as_plain = encryption::refuse_disks(cx, &mut heartbeat, evidence.as_ref(), &extras.blank);
         let (node, members, journals) = (heartbeat.node, members_of(&heartbeat), extras.journals.clone());
         self.fences.hear(node);
@@ -51,10 +50,9 @@ impl Listeners<'_> {
         if machine.level().has(Feature::Timelines) {
             self.timeline.hear(machine, &members, &journals);
         }
-        let Some(extensions) = extensions else { return Ok(Plan::Read(Read::Heard(None))) };
         let orders = self.audit(cx, node, &extensions);
         let in_use = extensions.get().ok().flatten().unwrap_or_default();
-        Ok(Plan::Read(Read::Heard(Some(ReplyExtras { in_use, orders }))))
+        Ok(Plan::Read(Read::Heard(ReplyExtras { in_use, orders })))
     }
 
     /// Handles a heartbeat whose sender seemed to be ahead, now that this server has confirmed that it leads.
@@ -68,7 +66,7 @@ impl Listeners<'_> {
             self.timeline.hear_witness(extensions.get().ok().flatten());
             return Err(self.nodes.refuse_ahead(&heartbeat, cx.clock.ticks()));
         }
-        self.hear(cx, heartbeat, Some(extensions))
+        self.hear(cx, heartbeat, extensions)
     }
 
     /// Handles what a heartbeat says about the space of volumes.
@@ -92,11 +90,11 @@ fn is_ahead(machine: &Cluster, evidence: Option<&NodeEvidence>, extensions: &Ext
         || extensions.get().ok().flatten().is_some_and(|point| !machine.timeline.contains(point))
 }
 
-/// The reply to a heartbeat, in the form that its sender expects.
-pub(super) fn reply(cx: &ClusterContext<'_>, extras: Option<ReplyExtras>) -> Response {
+/// The reply to a heartbeat.
+pub(super) fn reply(cx: &ClusterContext<'_>, extras: ReplyExtras) -> Response {
     let machine = &cx.replica.machine;
     let (version, now) = (machine.version(), cx.clock.stamp());
-    let Some(ReplyExtras { in_use, orders }) = extras else { return Response::Heard { version, now } };
+    let ReplyExtras { in_use, orders } = extras;
     let mut extensions = Extensions::default();
     if orders != AuditOrders::default() {
         extensions.set(&orders);

@@ -44,7 +44,7 @@ pub(super) enum Read {
         wait: bool,
     },
     /// The reply to a heartbeat. It has no extras if the heartbeat had no extensions.
-    Heard(Option<ReplyExtras>),
+    Heard(ReplyExtras),
     /// The sender seems to be ahead of this server, which only a confirmed leader can tell.
     Ahead(Box<(Heartbeat, Extensions)>),
     View(GroupId),

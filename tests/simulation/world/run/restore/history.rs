@@ -60,7 +60,8 @@ impl History<'_> {
     }
 
     pub(super) fn ask_snapshots(&mut self, request: SnapshotRequest) -> Result<Response, String> {
-        self.sim.ask_now(request.shard(), Request::Snapshot(Box::new(request)))
+        let request = Request::Snapshot(Box::new(request));
+        self.sim.ask_now(request.route().shard.expect("it names its shard"), request)
     }
 
     fn pick(&mut self, matches: impl Fn(&Member) -> bool) -> Option<VolumeId> {
