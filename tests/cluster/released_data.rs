@@ -4,6 +4,7 @@
 //! `compat/released_data.py` creates the archives in `compat/fixtures/VERSION/`. They are never regenerated or edited.
 
 use anyhow::{Result, ensure};
+use holdfast_metadata_server::format;
 use holdfast_tests::command::{holdfast, must, repository};
 use holdfast_tests::report::long;
 use holdfast_tests::site::{LIMIT, SERVERS, Site};
@@ -81,15 +82,11 @@ pub(crate) fn compare(site: &mut Site, when: &str) -> Result<()> {
     site.admin(&["fsck"]).map(drop)
 }
 
-fn format_of(level: Level) -> String {
-    format!("format {}", holdfast_metadata_server::format::of_level(level))
-}
-
-/// The first words of each metadata server's `IDENTITY`.
-fn formats(site: &Site) -> Result<Vec<String>> {
+/// The format in each metadata server's `IDENTITY`.
+fn formats(site: &Site) -> Result<Vec<u32>> {
     let format = |name: &&str| {
         let identity = std::fs::read_to_string(site.cluster().join(name).join("data/IDENTITY"))?;
-        Ok(identity.split(' ').take(2).collect::<Vec<_>>().join(" "))
+        Ok(identity.split(' ').nth(1).unwrap_or_default().parse()?)
     };
     metadata_servers(site).iter().map(format).collect()
 }
@@ -105,7 +102,7 @@ pub(crate) fn start(site: &mut Site, servers: &[&str]) -> Result<()> {
         ensure!(said.success || is_closed, "{}{}", said.stdout, said.stderr);
         Ok(is_closed)
     })?;
-    assert_eq!(is_closed, released.iter().all(|format| *format < format_of(Level::LOWEST)), "{released:?}");
+    assert_eq!(is_closed, released.iter().all(|format| *format < format::of_level(Level::LOWEST)), "{released:?}");
     if is_closed {
         until("a log that names the command", LIMIT, || {
             ensure!(site.process(servers[0])?.log().contains("run: holdfast admin upgrade finalize"));
@@ -135,7 +132,7 @@ fn open_finalize_and_restart(site: &mut Site, unfinalized: impl FnOnce(&mut Site
     start(site, &servers)?;
     compare(site, "before finalizing")?;
     unfinalized(site)?;
-    let [lowest, newest] = [Level::LOWEST, Level::NEWEST].map(format_of);
+    let [lowest, newest] = [Level::LOWEST, Level::NEWEST].map(format::of_level);
     assert!(
         formats(site)?.iter().all(|format| *format == lowest),
         "the previous release must still open the directories"

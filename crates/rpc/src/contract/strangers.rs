@@ -8,6 +8,7 @@ use crate::{Address, ConnectError, Expect, Identity, Peer, PeerOptions, Role, Rp
 use bytes::Bytes;
 use holdfast_types::ClusterId;
 use holdfast_types::prng::Prng;
+use holdfast_wire::build::Build;
 use holdfast_wire::frame::{FrameKind, Header};
 use std::net::SocketAddr;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -147,6 +148,7 @@ async fn a_broken_frame_costs_its_connection_alone() {
     echo(&peer, "before").await.expect("answered");
     let mut hello = Header::new(FrameKind::Hello, CLUSTER, 9);
     hello.method = Role::Client as u16;
+    Build::THIS.announce(&mut hello);
     let mut request = Header::new(FrameKind::Request, CLUSTER, 9);
     request.method = 1;
     request.request = 1;

@@ -10,6 +10,7 @@ use holdfast_store::View;
 use holdfast_types::{Generation, InodeId, Sequence, SessionId, ShardId, Timestamp};
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::footprint::{Contact, Footprint, LockName, SharedDirectory, SharedLog};
+use holdfast_wire::lease::Reservation;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{ClientRecord, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, SetAttributes};
@@ -127,7 +128,7 @@ fn append(inode: InodeId, size: u64) -> [Mutation; 2] {
     let generation = Generation(1);
     let mtime = Timestamp::default();
     [
-        Mutation::Reserve { inode, generation, bound: size, least: size },
+        Mutation::ReserveAppend { inode, end: Reservation { generation, bound: size, least: size } },
         Mutation::CommitSize { inode, generation, size, mtime, release: true, clear_set_ids: false, sparse: false },
     ]
 }

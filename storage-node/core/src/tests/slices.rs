@@ -236,13 +236,13 @@ fn a_node_names_the_volumes_whose_fences_keep_it_from_acknowledging() {
     let at = |version| Some(OpenFences { map: MapVersion(version), volumes: [VOLUME].into() });
     let mut node = Node::serving();
     node.write();
+    node.submit(ended(2));
+    node.step(0, ended(3));
+    assert_eq!((node.acknowledged, open(&node)), (MapVersion(1), at(2)), "the other slices lag");
     node.submit(ended(3));
-    node.step(0, ended(4));
-    assert_eq!((node.acknowledged, open(&node)), (MapVersion(1), at(3)), "the other slices lag");
-    node.submit(ended(4));
-    assert_eq!(open(&node), at(4));
+    assert_eq!(open(&node), at(3));
     node.sync();
-    assert_eq!((node.acknowledged, open(&node)), (MapVersion(4), None));
+    assert_eq!((node.acknowledged, open(&node)), (MapVersion(3), None));
 }
 
 #[test]

@@ -297,6 +297,11 @@ impl FakeStore {
         }
     }
 
+    /// Whether a chunk has this content. A block that came as lost counts by its checksum, from which a repair restores it.
+    pub(crate) fn holds(&self, group: GroupId, chunk: ChunkKey, content: &[u8]) -> bool {
+        self.content(group, chunk).len() == content.len() && self.stored_sums(group, chunk) == sums(content)
+    }
+
     /// The checksums that the blocks should have.
     fn stored_sums(&self, group: GroupId, chunk: ChunkKey) -> Vec<u32> {
         let stored = |(block, sum)| self.lost.get(&(group, chunk, block)).copied().unwrap_or(sum);

@@ -14,7 +14,7 @@ impl World {
                 let store = &self.nodes[member.node.0 as usize - 1].store;
                 let have = store.content(group, chunk);
                 assert!(
-                    have == want || (have.is_empty() && want.is_empty()),
+                    have == want || store.holds(group, chunk, want),
                     "acknowledged but not on {member} in {}: {group} {chunk}, {} bytes, wanted {}",
                     view.epoch,
                     have.len(),
