@@ -14,7 +14,6 @@ use holdfast_tests::console::{Console, api, post, request, split};
 use holdfast_tests::mount::Wanted;
 use holdfast_tests::process::Process;
 use holdfast_tests::{Cluster, Options, Up, can_mount, note, report, until};
-use holdfast_types::ShardId;
 use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::volume::{Labels, Limits};

@@ -6,7 +6,7 @@ use holdfast_tests::mount::Wanted;
 use holdfast_tests::process::Process;
 use holdfast_tests::{Cluster, Options, bound, can_mount, note, report};
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL, SESSION_TTL};
-use holdfast_types::{FileName, InodeId, ShardId};
+use holdfast_types::{FileName, InodeId};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::namespace::NewNode;

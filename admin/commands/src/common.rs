@@ -6,7 +6,7 @@ use holdfast_client::{Cluster, Member, RequestError};
 use holdfast_types::{ServerId, ShardId, escape};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus};
 use holdfast_wire::map::ClusterMap;
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::Request;
 use holdfast_wire::shards::HeldShard;
 use holdfast_wire::upgrade::{ClusterStatusV2, ServerUpgrade};
 use holdfast_wire::volume::{VolumeFacts, VolumeRecord};

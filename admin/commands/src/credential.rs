@@ -10,10 +10,10 @@ use holdfast_args::{CredentialAccess, CredentialCommand, CredentialRole, NewCred
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, TlsFiles, list_credentials};
 use holdfast_rpc::PeerIdentity;
 use holdfast_setup::{layout, random, signing};
-use holdfast_types::{ShardId, VolumeId, escape};
+use holdfast_types::{VolumeId, escape};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::credential::{self, Caller, Credential, CredentialId, CredentialState, Role, Scope};
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::Request;
 use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;

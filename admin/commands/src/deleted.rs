@@ -8,7 +8,7 @@ use crate::{mounted, names};
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, RequestError};
 use holdfast_config::Span;
-use holdfast_types::{ShardId, VolumeId, escape, readable};
+use holdfast_types::{VolumeId, escape, readable};
 use holdfast_wire::deletion::{DeletedPage, DeletedVolume, INLINE_LABEL, UNRETAINED_LABEL};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::reply::Reply;
@@ -152,7 +152,7 @@ pub(crate) async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Pro
         return Err(mounted::explain(cluster, error, &format!("delete volume {name:?}")).await);
     }
     if now && retention > 0 {
-        ask(cluster, Request::PurgeVolume { volume: id }).await?;
+        ask::<Response>(cluster, Request::PurgeVolume { volume: id }).await?;
     }
     if !now && retention == 0 {
         eprintln!("holdfast: this deletion cannot be undone; see `holdfast volume retention`");
@@ -256,7 +256,7 @@ pub(crate) async fn purge(
     let bytes = readable::bytes(*bytes);
     prompt.ask(&format!("This purges the deleted volume {name:?} (id {}, {bytes}). It cannot be undone.", volume.0))?;
     let snapshots = names::snapshots_of(cluster, volume).await?;
-    ask(cluster, Request::PurgeVolume { volume }).await?;
+    ask::<Response>(cluster, Request::PurgeVolume { volume }).await?;
     let text = format!("purged {}; its space is freed in the background", escape::name(name));
     print_deleted(volume, name, 0, text, &snapshots, output)
 }
@@ -264,7 +264,7 @@ pub(crate) async fn purge(
 /// Shows the retention, after setting it if `new` is given.
 pub(crate) async fn retention(cluster: &Cluster, new: Option<u64>, output: Output) -> Result<()> {
     if let Some(seconds) = new {
-        ask(cluster, Request::SetRetention { seconds }).await?;
+        ask::<Response>(cluster, Request::SetRetention { seconds }).await?;
     }
     let seconds = retention_seconds(cluster).await?;
     let text = match seconds {

@@ -9,7 +9,7 @@ use holdfast_mounts::SOURCE_PREFIX;
 use holdfast_types::{FileName, InodeId, SessionId, VolumeId};
 use holdfast_wire::admin::{HOLDERS_MAX, Held, Holders, Holding, SessionStatus};
 use holdfast_wire::lock::{LockKind, LockSpace};
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::Request;
 use holdfast_wire::open::Access;
 use serde::Serialize;
 use std::collections::BTreeMap;

@@ -18,7 +18,7 @@ use holdfast_wire::deletion::DeletedVolume;
 use holdfast_wire::family::{Family, Readers};
 use holdfast_wire::health::{Finding, volume_subject};
 use holdfast_wire::map::{ClusterMap, View};
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::Request;
 use holdfast_wire::snapshot::split_name;
 use std::collections::BTreeMap;
 use std::time::Duration;

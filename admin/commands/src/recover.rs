@@ -5,7 +5,6 @@ use crate::output::Output;
 use anyhow::{Result, bail};
 use holdfast_client::Cluster;
 use holdfast_metadata_server::health;
-use holdfast_types::ShardId;
 use holdfast_wire::evidence::{BlockedGroups, DiskFaults, Risk};
 use holdfast_wire::metadata::Request;
 use serde_json::json;

@@ -14,9 +14,9 @@ use holdfast_backup::{Backup, BackupId, Relation, VolumeKey, course_of, keep_con
 use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules};
 use holdfast_config::Span;
 use holdfast_metadata_server::health::Code;
-use holdfast_types::{ShardId, escape, readable};
+use holdfast_types::{escape, readable};
 use holdfast_wire::health::Health;
-use holdfast_wire::metadata::{MetadataError, Response, create_volume};
+use holdfast_wire::metadata::{MetadataError, create_volume};
 use holdfast_wire::rival::{FORK_LABEL, NEWER_LABEL, Rival};
 use holdfast_wire::scheduler::StandbyStatus;
 use holdfast_wire::snapshot::split_name;

@@ -14,7 +14,7 @@ use holdfast_metadata_server::health::{self, Code};
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_setup::{layout, signing};
 use holdfast_types::pool::DEFAULT_POOL;
-use holdfast_types::{NodeId, ShardId, escape, readable};
+use holdfast_types::{NodeId, escape, readable};
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::evidence::Risk;

@@ -13,7 +13,7 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, InodeVersions,
 use holdfast_wire::family::Readers;
 use holdfast_wire::group::KeyRange;
 use holdfast_wire::map::ClusterMap;
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;

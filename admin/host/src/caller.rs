@@ -9,7 +9,6 @@ use bytes::Bytes;
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Role, RpcError, Transport};
 use holdfast_setup::layout;
-use holdfast_types::ShardId;
 use holdfast_wire::hosts::machine_of;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::metadata::{self, Response};

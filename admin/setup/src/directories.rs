@@ -1,7 +1,7 @@
 //! Asks the metadata servers what each server has reported about the encryption of its data directories.
 
 use holdfast_client::Cluster;
-use holdfast_types::{ServerId, ShardId};
+use holdfast_types::ServerId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::encryption::{Directories, DiskKeyRequest};

@@ -5,7 +5,7 @@ use crate::error::{Error, Result};
 use holdfast_client::Cluster;
 use holdfast_types::pool::DEFAULT_POOL;
 use holdfast_types::{NodeId, SetId};
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::Request;
 use holdfast_wire::pools::Placement;
 use holdfast_wire::upgrade::ClusterStatusV2;
 use std::collections::BTreeSet;

@@ -216,7 +216,7 @@ pub async fn remove_abandoned_snapshots(cluster: &Cluster) -> Result<usize> {
         // Such a session would keep a named snapshot from being deleted.
         for session in own {
             if is_dead(&session) {
-                ask(cluster, Request::FenceSession { session: session.id }).await?;
+                ask::<Response>(cluster, Request::FenceSession { session: session.id }).await?;
             }
         }
     }

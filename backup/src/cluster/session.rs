@@ -5,13 +5,13 @@ use crate::error::{Error, Result};
 use holdfast_client::{
     Call, Client, ClientError, Cluster, ClusterFile, MountError, MountOptions, Notice, Notices, Reply, RequestError,
 };
-use holdfast_types::{InstanceGeneration, MapVersion, SessionId, ShardId, VolumeId};
+use holdfast_types::{InstanceGeneration, MapVersion, SessionId, VolumeId};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::moves::BACKUP_MOUNT_POINT;
 use holdfast_wire::namespace::Attributes;
 use holdfast_wire::outside_writer::OutsideWriter;
-use holdfast_wire::reply::Reply;
+use holdfast_wire::reply;
 use holdfast_wire::volume::{VolumeFacts, VolumeRecord};
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -146,7 +146,7 @@ async fn watch(client: Client, mut notices: Notices) -> Result<(), ClientError> 
     Err(ClientError::Internal)
 }
 
-pub async fn ask<R: Reply>(cluster: &Cluster, request: Request) -> Result<R, RequestError> {
+pub async fn ask<R: reply::Reply>(cluster: &Cluster, request: Request) -> Result<R, RequestError> {
     cluster.ask(request, LEADER_TIMEOUT).await
 }
 
@@ -170,7 +170,7 @@ pub async fn delete(cluster: &Cluster, id: VolumeId, request: Request) -> Result
             for session in sessions.into_keys() {
                 // The answer waits for the storage nodes, which may be dead. A deletion needs only the committed fence.
                 tokio::select! {
-                    fenced = ask(cluster, Request::FenceSession { session }) => drop(fenced?),
+                    fenced = ask::<Response>(cluster, Request::FenceSession { session }) => drop(fenced?),
                     ended = until_ended(cluster, session) => ended?,
                 }
             }

@@ -196,5 +196,5 @@ async fn discard(cluster: &Cluster, volume: &VolumeFacts) -> Result<(), RequestE
         Ok(other) => return Err(other.unexpected().into()),
         Err(error) => return Err(error),
     }
-    ask(cluster, Request::PurgeVolume { volume: id }).await.map(drop)
+    ask::<Response>(cluster, Request::PurgeVolume { volume: id }).await.map(drop)
 }

@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, RequestError};
 use crate::mount::{Client, Notices};
 use crate::options::{MountError, MountOptions};
 use holdfast_client_core::ClientError;
-use holdfast_types::{SessionId, ShardId, VolumeId};
+use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::browsing::{self, Browse, BrowseRequest, ShownSnapshot};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::sync::OnceLock;

@@ -1,9 +1,8 @@
 //! Questions about a cluster's credentials.
 
 use crate::cluster::{Cluster, RequestError};
-use holdfast_types::ShardId;
 use holdfast_wire::credential::{Credential, CredentialId};
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::Request;
 use std::time::Duration;
 
 /// All credentials that the caller may see. `timeout` applies to each page.

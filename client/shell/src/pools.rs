@@ -1,8 +1,7 @@
 //! Asks for the cluster's storage pools.
 
 use crate::{Cluster, RequestError};
-use holdfast_types::ShardId;
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::Request;
 use holdfast_wire::pools::Pools;
 use holdfast_wire::upgrade::ClusterStatusV2;
 use std::time::Duration;

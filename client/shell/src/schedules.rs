@@ -1,13 +1,11 @@
 //! Reads and changes schedules and their backup targets and standbys, and carries the scheduler's requests.
 
 use crate::cluster::{Cluster, RequestError};
-use holdfast_types::{ShardId, VolumeId};
+use holdfast_types::VolumeId;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::reply::Reply;
 use holdfast_wire::repositories::{PlaceId, PlaceMemory, RepositoryUse, TargetState, Terms};
-use holdfast_wire::scheduler::{
-    Job, Outcome, ScheduleAnswer, ScheduleRequest, StandbyStatus, Target, Task, TaskStatus,
-};
+use holdfast_wire::scheduler::{Job, Outcome, ScheduleRequest, StandbyStatus, Target, Task, TaskStatus};
 use holdfast_wire::standby::{Attempt, Following, Point, StandbyChange};
 use std::collections::BTreeMap;
 use std::time::Duration;

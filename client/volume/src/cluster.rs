@@ -2,7 +2,7 @@
 
 use crate::error::VolumeError;
 use holdfast_client::{RequestError, Snapshots, list_credentials, list_pools};
-use holdfast_types::{InstanceGeneration, ShardId, VolumeId};
+use holdfast_types::{InstanceGeneration, VolumeId};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace};
 use holdfast_wire::credential::{CredentialState, Publication, Scope};
 use holdfast_wire::health::Health;

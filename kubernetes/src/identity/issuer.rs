@@ -7,7 +7,6 @@ use crate::api::{self, Error, call};
 use holdfast_client::{Cluster, ClusterFile, list_credentials};
 use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::signing_request;
-use holdfast_types::ShardId;
 use holdfast_volume::{Cluster as _, VolumeError, Volumes};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Holder};
 use holdfast_wire::credential::{Credential, CredentialState, NewCredential, Scope};

@@ -15,7 +15,6 @@ use holdfast_client::{Cluster, ClusterFile, RequestError, TlsFiles};
 use holdfast_rpc::ca::{Applicant, Issued};
 use holdfast_rpc::{files, signing_request};
 use holdfast_telemetry::http::{self, Health};
-use holdfast_types::ShardId;
 use holdfast_wire::authority::{Certified, Trust};
 use holdfast_wire::metadata::{MetadataError, Request};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use holdfast_args::terminal::error::format_chain;
 use holdfast_client::{Cluster, MetadataAddress};
 use holdfast_setup::layout;
-use holdfast_types::{MapVersion, ServerId, ShardId};
+use holdfast_types::{MapVersion, ServerId};
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{self, Response};
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@ use crate::local::host_dir::HostDir;
 use anyhow::{Result, bail};
 use holdfast_client::Cluster;
 use holdfast_metadata_server::health::{Code, disk_subject, node_subject};
-use holdfast_types::{DiskId, NodeId, ShardId};
+use holdfast_types::{DiskId, NodeId};
 use holdfast_wire::health::{Finding, Health};
 use holdfast_wire::metadata::{Request, Response};
 use std::time::Duration;

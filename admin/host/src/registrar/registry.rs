@@ -16,7 +16,7 @@ use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
 use holdfast_metadata_server::health::Code;
 use holdfast_rpc::{PeerIdentity, Role, retired};
 use holdfast_setup::layout;
-use holdfast_types::{LogIndex, ServerId, ShardId};
+use holdfast_types::{LogIndex, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::{
     Application, AuthorityAnswer, AuthorityRequest, Certified, Holder, LIFETIME_DEFAULT, Validity,

@@ -9,7 +9,7 @@
 
 use crate::extensions::{Extension, tag};
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES};
-use holdfast_types::{ChunkKey, Epoch, GroupId, MemberId, OpNumber, ShardId, SnapshotNumber, Term, VolumeId};
+use holdfast_types::{ChunkKey, Epoch, GroupId, MemberId, OpNumber, SnapshotNumber, Term, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
