@@ -254,6 +254,7 @@ fn blocks_that_release_0_4_has_given_up_stay_errors() -> Result<()> {
     }
     let mut site = unpacked("0.4.0", "given-up");
     site.launch(&["metadata-1", "storage-1"], &holdfast()?)?;
+    until("the gate of an old cluster", LIMIT, || site.admin(&["upgrade", "finalize", "--yes"]))?;
     let at = site.mount("main", &holdfast()?, "main", "ro")?;
     assert_eq!(crate::given_up::blocks(&at.join("file"), 0), "ExE");
     site.stop("main")

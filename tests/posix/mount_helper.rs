@@ -126,5 +126,5 @@ fn the_systemd_examples_are_valid() {
         }
         seen += 1;
     }
-    assert_eq!(seen, 6);
+    assert_eq!(seen, 7);
 }
