@@ -277,6 +277,9 @@ impl<T: Tag> MetadataRpc<T> {
         self.checks.retain(|check| check.shard() != shard);
         self.cluster.set_leader(shard, leader);
         self.move_requests(sink, shard, |_, server, _| server != leader, is_urgent);
+        // A long election uses up the retry budget, and the queue would wait up to half a second for its next probe.
+        self.retries.end_pause(sink.now(), Service::Shard(shard));
+        self.probe(sink, Service::Shard(shard));
     }
 
     fn has_capacity(&self) -> bool {

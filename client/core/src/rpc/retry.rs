@@ -176,6 +176,13 @@ impl Retries {
         state.queue.pop_front()
     }
 
+    /// Makes a scheduled probe due, because the service is known to be back.
+    pub fn end_pause(&mut self, now: Instant, service: Service) {
+        if let Some(due) = self.0.get_mut(&service).and_then(|state| state.probe_due.as_mut()) {
+            *due = now;
+        }
+    }
+
     /// The last probe of a service, which may have ended.
     pub fn last_probe(&self, service: Service) -> Option<u64> {
         self.0.get(&service).map(|state| state.probe)
