@@ -67,7 +67,7 @@ impl Hosts {
         }
         let side = [server.to_string(), "client-2".to_string()];
         let others: Vec<String> = network.hosts().iter().filter(|host| !side.contains(host)).cloned().collect();
-        network.part(&side, &others).expect("cut");
+        let mut healer = network.part_until_told(&side, &others).expect("cut");
         let begun = Instant::now();
         let name = format!("claim-{server}");
         let claim = self.far.join(&name);
@@ -93,7 +93,7 @@ impl Hosts {
         assert!(!claim.is_finished(), "{server}: the minority created a name");
         assert!(!changes.iter().any(JoinHandle::is_finished), "{server}: the minority acknowledged a change");
         assert!(!looks.iter().any(JoinHandle::is_finished), "{server}: the minority read possibly stale data");
-        side.iter().for_each(|host| network.drop_nothing_on(host).expect("whole again"));
+        assert_eq!(healer.ask(""), "healed");
         let healed = Instant::now();
 
         let claimed = claim.join().expect("answered").expect_err("the name is taken");

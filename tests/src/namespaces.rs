@@ -3,13 +3,15 @@
 //! * Addresses (10.213.0.0/24) exist only inside these namespaces. The machine's own network is unchanged.
 //! * Only the network is separate. Files, processes and mounts are shared, so a mount made inside is visible outside.
 
+use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::command::shell;
+use crate::command::{shell, system_path};
 use crate::janitor::Janitor;
+use crate::told::Told;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 const LIMIT: Duration = Duration::from_secs(20);
@@ -98,12 +100,15 @@ impl Network {
     /// # Errors
     /// When there is no such host, or nft is not installed.
     pub fn drop_on(&self, host: &str, hook: &str, which: &str) -> Result<()> {
+        shell(&self.drop_command(host, hook, which)?, LIMIT).map(drop)
+    }
+
+    fn drop_command(&self, host: &str, hook: &str, which: &str) -> Result<String> {
         let words = self.on(host)?.join(" ");
         let rules = format!(
             "table inet faults {{ chain {hook} {{ type filter hook {hook} priority 0; policy accept; {which} counter drop; }}; }}"
         );
-        shell(&format!("{words} nft -f - <<<'{rules}'"), LIMIT)?;
-        Ok(())
+        Ok(format!("{words} nft -f - <<<'{rules}'"))
     }
 
     /// Partitions `these` hosts from `those`, until [`Network::drop_nothing_on`] is called for each of `these`.
@@ -111,12 +116,33 @@ impl Network {
     /// # Errors
     /// As [`Network::drop_on`].
     pub fn part(&self, these: &[String], those: &[String]) -> Result<()> {
+        shell(&self.part_command(these, those)?, LIMIT).map(drop)
+    }
+
+    /// Like [`Network::part`], and returns a shell that heals the partition at its next line, and answers `healed`.
+    ///
+    /// A test that has files open on the mount that is cut off needs this. Any program that it starts meanwhile closes
+    /// its copies of those descriptors, which can wait until the partition has healed.
+    ///
+    /// # Errors
+    /// As [`Network::drop_on`].
+    pub fn part_until_told(&self, these: &[String], those: &[String]) -> Result<Told> {
+        let part = self.part_command(these, those)?;
+        let heal = these.iter().map(|host| self.heal_command(host)).collect::<Result<Vec<_>>>()?.join("; ");
+        let script = format!("read; {part}; echo parted; read; {heal}; echo healed");
+        let mut told = Told::start(Command::new("bash").args(["-e", "-c", &script]).env("PATH", system_path()));
+        assert_eq!(told.ask(""), "parted");
+        Ok(told)
+    }
+
+    fn part_command(&self, these: &[String], those: &[String]) -> Result<String> {
         let those = those.iter().map(|host| self.address(host)).collect::<Result<Vec<_>>>()?.join(", ");
+        let mut lines = Vec::new();
         for host in these {
-            self.drop_on(host, "output", &format!("ip daddr {{ {those} }}"))?;
-            self.drop_on(host, "input", &format!("ip saddr {{ {those} }}"))?;
+            lines.push(self.drop_command(host, "output", &format!("ip daddr {{ {those} }}"))?);
+            lines.push(self.drop_command(host, "input", &format!("ip saddr {{ {those} }}"))?);
         }
-        Ok(())
+        Ok(lines.join("; "))
     }
 
     /// All hosts.
@@ -129,9 +155,11 @@ impl Network {
     /// # Errors
     /// When nothing was dropped there.
     pub fn drop_nothing_on(&self, host: &str) -> Result<()> {
-        let words = self.on(host)?.join(" ");
-        shell(&format!("{words} nft delete table inet faults"), LIMIT)?;
-        Ok(())
+        shell(&self.heal_command(host)?, LIMIT).map(drop)
+    }
+
+    fn heal_command(&self, host: &str) -> Result<String> {
+        Ok(format!("{} nft delete table inet faults", self.on(host)?.join(" ")))
     }
 
     /// The line of shell that [`Network::plug`] runs.
@@ -148,7 +176,6 @@ impl Network {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::process::Command;
 
     #[test]
     fn hosts_connect_until_unplugged_and_leak_nothing() {
