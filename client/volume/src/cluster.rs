@@ -247,9 +247,7 @@ impl Cluster for holdfast_client::Cluster {
         labels: Labels,
         placement: &Placement,
     ) -> Result<(), Refusal> {
-        let request = create_volume(name.into(), limits, open, labels, placement);
-        self.request(request, PATIENCE).await?;
-        Ok(())
+        volume(self, create_volume(name.into(), limits, open, labels, placement)).await
     }
 
     async fn pools(&self) -> Result<Pools, Refusal> {

@@ -7,7 +7,7 @@ use super::namespace::{Mutation, NewNode};
 use crate::open::Access;
 use holdfast_types::{FileName, InodeId};
 
-/// An inode that a mutation touches. Whoever needs the inode of an entry looks it up.
+/// An inode that a mutation touches. A caller that needs the inode of an entry looks it up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target<'a> {
     Inode(InodeId),
@@ -43,7 +43,7 @@ pub enum Touch<'a> {
     RemoveDirectory,
     /// Asks for its write lease, unless other sessions use it.
     Acquire,
-    /// Takes its write lease back for a replay, whoever has read it meanwhile.
+    /// Takes its write lease back for a replay, even if another mount has read it meanwhile.
     Regain,
     /// Asks for a turn at its write lease.
     TakeTurn,

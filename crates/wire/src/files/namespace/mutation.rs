@@ -116,8 +116,8 @@ pub enum Mutation {
         release: bool,
         /// Clear the set-id bits, because an unprivileged process wrote.
         clear_set_ids: bool,
-        /// The writes left a hole. For a file with a block map: their blocks are counted. Release 0.1.0 never sets
-        /// it for a file that is `sparse` already, and the service then recounts the file.
+        /// The writes left a hole. For a file with a block map: their blocks are counted. A log entry of feature
+        /// level 1 never sets it for a file that is `sparse` already, and the service then recounts the file.
         sparse: bool,
     },
     /// Records access times. Each applies only if it is later than the file's `atime` and the file's `ctime` is
@@ -309,7 +309,7 @@ pub enum Mutation {
     /// Says which files the session may overwrite. It waits for no lease. Answer: `Done`.
     Declare(crate::overwrites::Declaration),
     // ---- feature level 6 ----
-    /// Requests a lease on a file, whoever else has it open, or a further use of the session's turn. It waits for the
+    /// Requests a lease on a file, even if other mounts have it open, or a further use of the session's turn. It waits for the
     /// sessions that asked earlier. Answer: `FileTaken`, or anything else if the session has the volume lease.
     TakeFile {
         /// Which file.
@@ -429,7 +429,7 @@ impl Mutation {
         }
     }
 
-    /// Whether it is a rename that leaves a whiteout, which release 0.1.0 cannot decode.
+    /// Whether it is a rename that leaves a whiteout.
     pub fn leaves_whiteout(&self) -> bool {
         matches!(self, Self::Rename { mode: RenameMode::Whiteout { .. }, .. })
     }
